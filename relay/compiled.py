@@ -1,9 +1,16 @@
 """Lists the modules that mypyc compiles. They are ordinary Python, and behave the same without a compiler.
 
-``setup.py`` runs this file, so it imports nothing from relay.
+The build runs this file, so it imports nothing from relay.
 """
 
+import importlib
+import linecache
+from importlib.machinery import ExtensionFileLoader, SourceFileLoader
+from pathlib import Path
 from typing import Final
+
+UNIT: Final = "relay._compiled"
+"""mypyc names the library that has all the code after this."""
 
 MODULES: Final = (
     # The codecs.
@@ -14,3 +21,25 @@ MODULES: Final = (
     "relay.core.metrics",
     "relay.util.token_bucket",
 )
+
+
+def is_compiled() -> bool:
+    """Return whether this process runs the compiled modules. An installation has all of them or none."""
+    spec = importlib.import_module(MODULES[0]).__spec__
+    return spec is not None and isinstance(spec.loader, ExtensionFileLoader)
+
+
+def describe_build() -> str:
+    """Return "compiled" or "not compiled", for the log and ``relay --version``."""
+    return "compiled" if is_compiled() else "not compiled"
+
+
+def register_sources() -> None:
+    """Let tracebacks show the source text of compiled code.
+
+    Its frames name their files relative to the installation, and its loader has no source to offer.
+    """
+    root = Path(__file__).parent.parent
+    for name in MODULES:
+        file = name.replace(".", "/") + ".py"
+        linecache.lazycache(file, {"__name__": name, "__loader__": SourceFileLoader(name, str(root / file))})

@@ -4,7 +4,7 @@
 
 ARG PYTHON_VERSION=3.15
 
-# This image has a C compiler for relay's extensions; the slim one does not.
+# This image has the C compiler that mypyc needs; the slim one does not.
 FROM python:${PYTHON_VERSION} AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends tini
 # Optional dependencies from pyproject.toml, separated by commas.
@@ -12,11 +12,11 @@ ARG EXTRAS=""
 COPY . /usr/src/relay
 # The tested versions of the dependencies, and of the tools that build them.
 ENV PIP_CONSTRAINT=/usr/src/relay/constraints.txt PIP_BUILD_CONSTRAINT=/usr/src/relay/constraints.txt
-RUN pip wheel --no-cache-dir --wheel-dir /wheels "/usr/src/relay${EXTRAS:+[$EXTRAS]}"
+RUN RELAY_COMPILE=1 pip wheel --no-cache-dir --wheel-dir /wheels "/usr/src/relay${EXTRAS:+[$EXTRAS]}"
 
 FROM python:${PYTHON_VERSION}-slim
 RUN --mount=from=build,source=/wheels,target=/wheels pip install --no-cache-dir --no-index /wheels/*.whl \
-    && python -m relay.core.fastpath.check \
+    && relay --version | grep -F '(compiled)' \
     && useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/relay relay \
     && install -d -o relay -g relay /var/lib/relay \
     && install -d /etc/relay

@@ -31,6 +31,7 @@ from click.shell_completion import CompletionItem, get_completion_class
 
 from relay.cli.aliases import alias
 from relay.cli.terminal import discard_stdout, echo
+from relay.compiled import describe_build
 from relay.errors import RelayError
 
 FAILED: Final = 1
@@ -210,8 +211,25 @@ def _print_full_help(ctx: click.Context, _option: click.Parameter, is_given: boo
     ctx.exit()
 
 
+def _print_version(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if not is_given or ctx.resilient_parsing:
+        return
+    # Imported lazily: reading the package's metadata would slow down every other command.
+    from relay.util.version import installed_version
+
+    echo(f"relay {installed_version()} ({describe_build()})")
+    ctx.exit()
+
+
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]}, epilog=EPILOG)
-@click.version_option(package_name="relay-messaging", prog_name="relay", message="%(prog)s %(version)s")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version, and whether it is compiled, and exit.",
+)
 @click.option(
     "--help-all",
     is_flag=True,

@@ -21,6 +21,7 @@ from twisted.logger import ILogObserver, Logger, globalLogPublisher
 from twisted.python.failure import Failure
 
 from relay.admin.dispatcher import Caller
+from relay.compiled import describe_build
 from relay.config import Config
 from relay.config.listener import EXTERNAL
 from relay.config.loader.load import load
@@ -61,6 +62,7 @@ from relay.util.gil import shorten_switch_interval
 from relay.util.malloc_trim import tune_malloc
 from relay.util.monotonic_clock import make_steady
 from relay.util.own_files import PrivatePath
+from relay.util.version import installed_version
 
 if TYPE_CHECKING:
     from relay.node.workers.identity import WorkerIdentity
@@ -269,6 +271,7 @@ class Node(RelayService):
         node_id = self.parts[CoreService].node_id
         log.info("node {node} is running (pid {pid}) as {name}", node=node_id, pid=os.getpid(), name=name)
         log_config_notes(self.config, self.path)
+        log.info("relay {version} is {build}", version=installed_version(), build=describe_build())
         for file in unreadable_certificates(self.config):
             log.warn("{file}", file=file)
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import os
 import signal
 import subprocess
 import sys
@@ -39,6 +40,7 @@ from relay.test.campaigns.faults.raft_cluster import RaftCluster
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.session_faults import Token, revocation_problems
 from relay.test.campaigns.faults.settings import BALLAST_CHANNELS
+from relay.test.support.installing import UNCOMPILED_BUILD
 
 BALLAST_BYTES: Final = 1 << 17
 BALLAST_MESSAGES: Final = 32
@@ -146,7 +148,11 @@ def install(revision: str, folder: Path, extras: str = "") -> str:
     extract(revision, source)
     run = partial(subprocess.run, check=True)
     run([sys.executable, "-m", "venv", str(folder / "venv")])
-    run([str(python), "-m", "pip", "install", "--quiet", f"{source}{extras}"], stdout=sys.stderr)
+    run(
+        [str(python), "-m", "pip", "install", "--quiet", f"{source}{extras}"],
+        stdout=sys.stderr,
+        env=os.environ | UNCOMPILED_BUILD,
+    )
     return str(python)
 
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.faults.network import Network
-from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
+from relay.test.support.installing import UNCOMPILED_BUILD, link_dependencies, project, scratch_directory
 from relay.test.support.paths import DOCS, ROOT
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
@@ -176,7 +176,7 @@ class ReadmeTests(TerminalCase):
         path = [each for each in os.get_exec_path() if not Path(each, "twistd").exists()]
         build_packages = scratch_directory()
         link_dependencies(["setuptools"], build_packages)
-        self.environment |= UNOPTIMIZED_BUILD | {
+        self.environment |= UNCOMPILED_BUILD | {
             "PATH": os.pathsep.join([str(tools), *path]),
             "PYTHONPATH": str(build_packages),
             "PIP_NO_INDEX": "1",

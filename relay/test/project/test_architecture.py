@@ -27,6 +27,7 @@ from relay.test.support.source_tree import (
 
 LAYERS = {
     "relay.errors": 0,
+    "relay.compiled": 2,
     "relay.config": 1,
     "relay.config_auth": 1,
     "relay.wire": 1,

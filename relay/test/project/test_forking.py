@@ -164,7 +164,7 @@ class TemplateTests(SynchronousTestCase):
 
     def test_every_variable_that_imports_read_is_compared(self):
         variables = inspect_template()["variables"]
-        self.assertIn("RELAY_PURE", variables)
+        self.assertIn("PURE_PYTHON", variables)
         self.assertEqual([name for name in variables if not name.startswith(fork_server.EARLY_VARIABLES)], [])
 
     def test_relay_keeps_no_pid_directory_random_value_or_fork_hook(self):

@@ -11,7 +11,7 @@ import urllib.request
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.installing import UNOPTIMIZED_BUILD, scratch_directory
+from relay.test.support.installing import UNCOMPILED_BUILD, scratch_directory
 from relay.test.support.paths import ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited
@@ -20,10 +20,8 @@ GIT_URL = f"git+{ROOT.as_uri()}"
 FIRST_START_S = 300.0
 """These installations have no bytecode, so a node first compiles every module, while other tests use the processors."""
 SETTINGS = {
-    **UNOPTIMIZED_BUILD,
-    "CC": "cc",  # conda-forge's Python names a compiler of its own.
+    **UNCOMPILED_BUILD,
     "PYTHONPATH": "",
-    "RELAY_PURE": "",
     "UV_PYTHON": sys.executable,
     "UV_SYSTEM_CERTS": "true",
 }
@@ -54,7 +52,7 @@ def build_wheel():
 
 class InstallerChecks:
     def setUp(self):
-        require("history", "python-headers")
+        require("history")
         self.node = NodeProcess()
         self.node.wait_s = FIRST_START_S
         self.addCleanup(self.node.close)
@@ -66,8 +64,6 @@ class InstallerChecks:
     def assert_serves(self, environment, command):
         """Check the installation in the directory ``environment``, whose ``relay`` is at ``command``."""
         scripts = self.folder / environment / "bin"
-        run(scripts / "python", "-I", "-m", "relay.core.fastpath.check")
-
         shutil.copy(ROOT / "relay.yaml", self.folder)
         ports = [f"--port=web={self.node.web}", f"--port=stream={self.node.stream}"]
         self.node.inside = lambda _: [str(scripts / "twistd"), "--nodaemon", "relay", "--config=relay.yaml", *ports]

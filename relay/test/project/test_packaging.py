@@ -30,10 +30,10 @@ from relay.errors import RelayError
 from relay.test.support import type_checkers
 from relay.test.support.accessibility import violations
 from relay.test.support.doc_samples import with_ports
-from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
+from relay.test.support.installing import UNCOMPILED_BUILD, link_dependencies, project, scratch_directory
 from relay.test.support.paths import ROOT
 from relay.test.support.polling import wait_until
-from relay.test.support.requirements import find, require
+from relay.test.support.requirements import require
 from relay.test.support.servers.browsers import DESKTOP, PHONE, Tab
 from relay.test.support.servers.demo import TIMEOUT_S, Demo
 from relay.test.support.servers.node_process import NodeProcess, inherited
@@ -41,7 +41,7 @@ from relay.test.support.source_tree import imports, modules
 from relay.testing import RelayServer
 from relay.util import extras
 
-DIRECTORIES = (".ci", ".github", "bench", "bin", "clients", "deploy", "docs", "relay", "twisted")
+DIRECTORIES = (".ci", ".github", "bench", "bin", "build_support", "clients", "deploy", "docs", "relay", "twisted")
 FILES = (
     ".dockerignore",
     ".pre-commit-config.yaml",
@@ -79,7 +79,7 @@ LEFTOVERS = (
     "docs/examples/wamp/node_modules/autobahn/index.js",
     "docs/examples/wamp/relay-data/relay.db",
     "relay/__pycache__/tap.cpython-311.pyc",
-    "relay/wire/_plain.stale.so",
+    "relay/wire/kinds.stale.so",
     "twisted/plugins/dropin.cache",
 )
 """Examples of what builds, tests and nodes leave in a checkout. No distribution may contain them."""
@@ -111,11 +111,11 @@ def build_sdist() -> tuple[Path, frozenset[str]]:
 
 
 @functools.cache
-def build_wheel(**environment: str) -> Path:
-    """Build a wheel from the source distribution, so that a file missing there is noticed."""
+def build_wheel() -> Path:
+    """Build an uncompiled wheel from the source distribution, so that a file missing there is noticed."""
     directory = scratch_directory()
     options = ["--no-deps", "--no-build-isolation", "--no-cache-dir", f"--wheel-dir={directory}"]
-    run("-m", "pip", "wheel", *options, str(build_sdist()[0]), **environment)
+    run("-m", "pip", "wheel", *options, str(build_sdist()[0]), **UNCOMPILED_BUILD)
     (wheel,) = directory.glob("*.whl")
     return wheel
 
@@ -131,7 +131,7 @@ class SourceDistributionTests(SynchronousTestCase):
     """The contents of the source distribution."""
 
     def test_sdist_has_all_sources_and_no_leftovers(self) -> None:
-        """It has every source file, including tests, docs, scripts and C headers, and none of the leftovers."""
+        """It has every source file, including tests, docs and scripts, and none of the leftovers."""
         sdist, sources = build_sdist()
         with tarfile.open(sdist) as archive:
             modes = {each.name.partition("/")[2]: each.mode for each in archive if not each.isdir()}
@@ -143,16 +143,16 @@ class SourceDistributionTests(SynchronousTestCase):
 class WheelTests(SynchronousTestCase):
     """The contents of the wheel, and the package that it installs."""
 
-    def install(self, **environment: str) -> Path:
+    def install(self) -> Path:
         """Install the wheel into a temporary directory, and return that directory."""
         target = Path(tempfile.mkdtemp(prefix="relay-wheel-"))
         self.addCleanup(shutil.rmtree, target)
-        wheel = build_wheel(**environment)
+        wheel = build_wheel()
         run("-m", "pip", "install", "--no-deps", "--no-compile", f"--target={target}", str(wheel))
         return target
 
-    def test_wheel_has_the_package_without_c_sources_and_the_manual_without_pictures(self) -> None:
-        with zipfile.ZipFile(build_wheel(CC="false")) as archive:
+    def test_wheel_has_the_package_and_the_manual_without_pictures(self) -> None:
+        with zipfile.ZipFile(build_wheel()) as archive:
             shipped = {name for name in archive.namelist() if ".dist-info/" not in name}
         package = {name for name in build_sdist()[1] if name.startswith(("relay/", "twisted/"))}
         expected = {name for name in package if name.startswith("relay/test/") or not name.endswith((".c", ".h"))}
@@ -162,7 +162,7 @@ class WheelTests(SynchronousTestCase):
         self.assertEqual(shipped ^ expected, set())
 
     def test_docs_prints_every_page_that_the_package_names(self) -> None:
-        installed = self.install(CC="false")
+        installed = self.install()
         names = sorted(named_pages())
         self.assertIn("docs/guides/plugins.md", names)
         program = "import sys; from relay.cli.main import run; sys.exit(max(run(['docs', n]) for n in sys.argv[1:]))"
@@ -176,7 +176,7 @@ class WheelTests(SynchronousTestCase):
         self.assertEqual([name for name in names if (ROOT / name).read_text("utf-8") not in printed], [])
 
     def test_installed_tests_run_or_skip_with_the_reason(self) -> None:
-        installed = self.install(CC="false")
+        installed = self.install()
         without_hypothesis = (
             "import sys; sys.modules['hypothesis'] = None; from twisted.scripts.trial import run; run()"
         )
@@ -188,24 +188,14 @@ class WheelTests(SynchronousTestCase):
         self.assertIn("needs relay's repository", result.stdout)
         self.assertIn("needs the Python package hypothesis", result.stdout)
 
-    def compiled(self, installed: Path) -> tuple[int, str]:
-        """Return the exit status and output of the check for C extensions."""
-        environment = os.environ | {"PYTHONPATH": str(installed), "RELAY_PURE": ""}
-        command = [sys.executable, "-m", "relay.core.fastpath.check"]
-        done = subprocess.run(command, cwd=installed, env=environment, capture_output=True, text=True, timeout=60)
-        return done.returncode, done.stdout + done.stderr
-
-    def test_wheel_installs_without_compiler(self) -> None:
-        """Installation succeeds without a compiler, and the check reports the missing extensions."""
-        status, words = self.compiled(self.install(CC="false"))
-        self.assertEqual(status, 1)
-        self.assertIn("without compiled code", words)
+    def test_uncompiled_installation_says_so(self) -> None:
+        command = [sys.executable, "-m", "relay", "--version"]
+        output = subprocess.check_output(command, cwd=self.install(), text=True, timeout=60)
+        self.assertEqual(output, f"relay {project(ROOT)['version']} (not compiled)\n")
 
     def test_pages(self) -> None:
         """The browser's modules and the page come from the installed package, byte for byte as in the sources."""
-        installed = self.install(**UNOPTIMIZED_BUILD)
-        if find("python-headers"):
-            self.assertEqual(self.compiled(installed), (0, "relay uses its compiled code\n"))
+        installed = self.install()
         node = NodeProcess()
         self.addCleanup(node.close)
         node.environment["PYTHONPATH"] = str(installed)
@@ -234,7 +224,7 @@ def type_errors() -> dict[str, list[tuple[str, int, str]]]:
     environment = scratch_directory()
     venv.create(environment, symlinks=True)
     python = environment / "bin" / "python"
-    run("-m", "pip", "--python", str(python), "install", "--no-deps", "--no-compile", str(build_wheel(CC="false")))
+    run("-m", "pip", "--python", str(python), "install", "--no-deps", "--no-compile", str(build_wheel()))
     # The environment lacks mypy-zope, and thus its stubs.
     requirements = [*project(ROOT)["dependencies"], *type_checkers.LIBRARIES_OF_SAMPLES]
     packages = next(environment.glob("lib/*/site-packages"))
@@ -289,7 +279,7 @@ def install_in_environment(user=None):
     directory = scratch_directory()
     # Any links on the way to this interpreter may lead through a directory that the user cannot enter.
     subprocess.run([os.path.realpath(sys.executable), "-m", "venv", "--without-pip", directory], check=True)
-    options = ["--no-deps", "--no-compile", str(build_wheel(**UNOPTIMIZED_BUILD))]
+    options = ["--no-deps", "--no-compile", str(build_wheel())]
     run("-m", "pip", "--python", str(directory / "bin" / "python"), "install", *options)
 
     # The dependencies are copied, because the user may not be allowed to read the checkout.
@@ -545,7 +535,7 @@ class ClientDistributionTests(SynchronousTestCase):
         """It works without Twisted. The full distribution takes precedence, and removing it leaves the client."""
         python = self.environment()
         where = "import relay.client.aio as aio; print(aio.__file__.partition('site-packages/')[2])"
-        self.pip(python, "install", "--no-deps", "--no-compile", str(build_wheel(CC="false")))
+        self.pip(python, "install", "--no-deps", "--no-compile", str(build_wheel()))
         self.assertEqual(self.output(python, where), "relay/client/aio.py\n")
         self.pip(python, "uninstall", "--yes", "relay-messaging")
         with RelayServer() as server:
@@ -554,7 +544,7 @@ class ClientDistributionTests(SynchronousTestCase):
 
     def test_shares_no_file_with_the_server(self) -> None:
         """Neither installing nor uninstalling one distribution can touch the other."""
-        with zipfile.ZipFile(build_client_wheel()) as client, zipfile.ZipFile(build_wheel(CC="false")) as server:
+        with zipfile.ZipFile(build_client_wheel()) as client, zipfile.ZipFile(build_wheel()) as server:
             self.assertEqual(set(client.namelist()) & set(server.namelist()), set())
         self.assertTrue(build_client_wheel().name.endswith("-py3-none-any.whl"))
 
@@ -585,7 +575,7 @@ class IndexPageTests(SynchronousTestCase):
 
     def test_descriptions_have_an_example_and_no_relative_links(self):
         descriptions = {
-            "twistd relay --config=relay.yaml": read_metadata(build_wheel(CC="false"), "METADATA"),
+            "twistd relay --config=relay.yaml": read_metadata(build_wheel(), "METADATA"),
             "from relay.client import connect": read_metadata(build_client_wheel(), "METADATA"),
             'from "relay-messaging"': (ROOT / "relay/client/browser/README.md").read_text("utf-8"),
         }
@@ -595,7 +585,7 @@ class IndexPageTests(SynchronousTestCase):
 
     def test_each_package_has_the_licence(self):
         licence = (ROOT / "LICENSE").read_text("utf-8")
-        for wheel in (build_wheel(CC="false"), build_client_wheel()):
+        for wheel in (build_wheel(), build_client_wheel()):
             self.assertEqual(read_metadata(wheel, "licenses/LICENSE"), licence)
         for directory in ("clients/go", "relay/client/browser"):
             self.assertEqual((ROOT / directory / "LICENSE").read_text("utf-8"), licence)

@@ -1,9 +1,11 @@
 """Tests of ``bin/test``: name resolution, scheduling, reporting, skipping and signal handling."""
 
 import contextlib
+import dataclasses
 import io
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -21,7 +23,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.test.support import requirements
 from relay.test.support.paths import ROOT, TESTS
 from relay.test.support.requirements import Requirement
-from relay.test.tools import parallel, report, schedule, suites
+from relay.test.tools import compiled_copy, parallel, report, schedule, suites
 from relay.test.tools.discovery import UnknownTestError, find_test_files, module_name, qualified, resolve
 from relay.test.tools.report import Results
 
@@ -77,9 +79,6 @@ class NameTests(SynchronousTestCase):
         for name, suggestion in [("NameTest", "NameTests"), ("NameTests.test_modles", "NameTests.test_modules")]:
             error = self.assertRaises(UnknownTestError, report.check_name, f"{__name__}.{name}")
             self.assertIn(f"test_runner.{suggestion}", str(error).split())
-
-    def test_extension_tests_exist(self):
-        self.assertEqual(len(parallel.select(parallel.EXTENSION_TESTS, ROOT)), len(parallel.EXTENSION_TESTS))
 
 
 class ScheduleTests(SynchronousTestCase):
@@ -174,7 +173,7 @@ class WeeklyPartTests(SynchronousTestCase):
 
     def test_loader_leaves_out_a_single_test(self):
         self.patch(suites, "WEEKLY_PARTS", {"test_runner.NameTests.test_modules"})
-        loaded = report.LoaderWithoutWeeklyParts().getTestCaseNames(NameTests)
+        loaded = report.loader_without(suites.weekly_part_of)().getTestCaseNames(NameTests)
         self.assertEqual(set(TestLoader().getTestCaseNames(NameTests)) - set(loaded), {"_modules"})
 
     def test_part_is_timed_apart_from_its_module(self):
@@ -185,6 +184,89 @@ class WeeklyPartTests(SynchronousTestCase):
                 reporter.startTest(test)
                 reporter.stopTest(test)
         self.assertEqual(list(reporter.module_times), ["test_runner.NameTests", "test_runner"])
+
+
+class CompiledTests(SynchronousTestCase):
+    def planned_builds(self, *arguments):
+        """Return whether each planned name runs compiled."""
+        return {name: job.is_compiled for job in plan(*arguments) for name in job.label.split()}
+
+    def test_nothing_is_compiled_by_default(self):
+        builds = self.planned_builds("--with-extended")
+        self.assertNotIn(parallel.COMPILE, builds)
+        self.assertFalse(any(builds.values()))
+
+    def test_ci_compiles_what_a_user_can_reach(self):
+        self.patch(suites, "NEVER_COMPILED", {})
+        builds = self.planned_builds("--with-extended", "--partly-compiled")
+        compiled = ["test_workers", "test_mqtt_clients", "test_doc_samples", "test_fuzz", "test_dialect_garbage"]
+        uncompiled = [parallel.COMPILE, "mypy", "test_names", "test_sim", "test_reference"]
+        self.assertEqual([name for name in compiled + uncompiled if builds[name]], compiled)
+
+    def test_compiling_adds_and_drops_no_module(self):
+        self.patch(suites, "NEVER_COMPILED", {})
+        shards = [planned_names("--with-extended", "--partly-compiled", f"--shard={number}/2") for number in (1, 2)]
+        self.assertEqual([shard.pop(0) for shard in shards], [parallel.COMPILE] * 2)
+        self.assertEqual(sorted(shards[0] + shards[1]), sorted(planned_names("--with-extended")))
+
+    def test_listed_module_runs_uncompiled(self):
+        self.patch(suites, "NEVER_COMPILED", {"test_runner": "a reason"})
+        self.assertEqual(self.planned_builds("--compiled", "test_runner.NameTests"), {"test_runner.NameTests": False})
+
+    def test_listed_class_runs_apart_from_its_module(self):
+        self.patch(suites, "NEVER_COMPILED", {"test_runner.NameTests": "a reason"})
+        builds = self.planned_builds("--compiled", "test_runner")
+        self.assertEqual(builds, {parallel.COMPILE: False, "test_runner": True, "test_runner.NameTests": False})
+        self.assertEqual(report.loader_without(suites.is_never_compiled)().getTestCaseNames(NameTests), [])
+
+    def test_every_listed_name_has_tests(self):
+        for name in suites.NEVER_COMPILED.keys() | suites.COMPILED_MODULES:
+            (dotted,) = resolve(name)
+            report.check_name(dotted)
+
+    def run_after_compiling(self, status):
+        """Run a compiled job after a compilation that exits with ``status``. Return the failures and what has run."""
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.patch(compiled_copy, "COPY", directory)
+        self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        jobs = [
+            parallel.Job(parallel.COMPILE, ["sh", "-c", f"touch {directory}/built; exit {status}"], directory / "1"),
+            parallel.Job("tests", ["cp", "built", "tested"], directory / "2", is_compiled=True),
+        ]
+        results = Results()
+        parallel.run_jobs([dataclasses.replace(job, is_check=True) for job in jobs], 2, results, lambda _: None)
+        return results.failed, (directory / "tested").exists()
+
+    def test_compiled_job_waits_for_the_compilation(self):
+        self.assertEqual(self.run_after_compiling(0), ([], True))
+
+    def test_failed_compilation_fails_the_run_instead_of_using_the_source(self):
+        self.assertEqual(self.run_after_compiling(1), (["compile (exit status 1)"], False))
+
+
+class CopyTests(SynchronousTestCase):
+    def setUp(self):
+        self.source = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.target = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (self.source / "package").mkdir()
+        (self.source / "package/module.py").write_text("old")
+        compiled_copy.copy_changes(self.source, self.target)
+
+    def test_edit_is_copied(self):
+        (self.source / "package/module.py").write_text("newer")
+        compiled_copy.copy_changes(self.source, self.target)
+        self.assertEqual((self.target / "package/module.py").read_text(), "newer")
+
+    def test_deleted_package_leaves_the_copy_with_its_libraries(self):
+        (self.target / "package/module.so").touch()
+        shutil.rmtree(self.source / "package")
+        compiled_copy.copy_changes(self.source, self.target)
+        self.assertEqual(list(self.target.iterdir()), [])
+
+    def test_library_in_the_checkout_is_not_copied(self):
+        (self.source / "package/module.so").touch()
+        compiled_copy.copy_changes(self.source, self.target)
+        self.assertFalse((self.target / "package/module.so").exists())
 
 
 class ReportTests(SynchronousTestCase):

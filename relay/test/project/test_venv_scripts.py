@@ -53,8 +53,7 @@ class ScriptTests:
         self.clone = Path(tempfile.mkdtemp(prefix="relay-venv-"))
         self.addCleanup(shutil.rmtree, self.clone)
         shutil.copytree(ROOT / "bin", self.clone / "bin")
-        c_sources = [f"relay/{package}/a.c" for package in ("wire", "core/fastpath")]
-        for name in ("pyproject.toml", "setup.py", *c_sources):
+        for name in ("pyproject.toml", "setup.py"):
             self.write(name, "")
         self.write("constraints.txt", "")
         self.write("python", PYTHON).chmod(0o755)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-UNOPTIMIZED_BUILD = {"CFLAGS": "-O0 -g0"}
-"""Environment variables that make the C extensions compile faster. All other tests run the optimized build."""
+UNCOMPILED_BUILD = {"RELAY_COMPILE": "0"}
+"""Environment variables that keep an installation quick."""
 
 
 def scratch_directory() -> Path:

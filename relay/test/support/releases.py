@@ -7,9 +7,10 @@ import subprocess
 import sysconfig
 import venv
 import zlib
+from pathlib import Path
 
 from relay.test.campaigns import upgrade
-from relay.test.support.installing import UNOPTIMIZED_BUILD, scratch_directory
+from relay.test.support.installing import UNCOMPILED_BUILD, scratch_directory
 from relay.test.support.paths import BENCH
 
 RELEASES = (
@@ -42,7 +43,8 @@ def previous_python(commit):
 
     The installation borrows the dependencies of this environment, and is kept for later runs.
     """
-    libraries = sysconfig.get_path("purelib")
+    # The compiled copy links to the checkout's packages, so the two can share the installation.
+    libraries = str(Path(sysconfig.get_path("purelib"), "attrs").resolve().parent)
     folder = BENCH / ".build" / "releases" / f"{commit}-{zlib.crc32(libraries.encode()):08x}"
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as lock:
@@ -65,4 +67,5 @@ def _install(commit, environment, libraries):
 
     options = ["--quiet", "--no-deps", "--no-build-isolation", "--no-compile", "--ignore-installed"]
     command = [python, "-m", "pip", "install", *options, sources_of(commit)]
-    subprocess.run(command, cwd=environment, env=os.environ | UNOPTIMIZED_BUILD, check=True)
+    variables = UNCOMPILED_BUILD | {"CFLAGS": "-O0 -g0"}  # Up to 1.1, relay had C extensions.
+    subprocess.run(command, cwd=environment, env=os.environ | variables, check=True)

@@ -141,13 +141,6 @@ def _has_ipv6():
     return True
 
 
-def _has_extensions():
-    from relay.core.fastpath import extension
-    from relay.wire import speedups
-
-    return extension.prepare is not None and speedups.take is not None
-
-
 def _is_checkout():
     from relay.test.support.paths import ROOT
 
@@ -168,11 +161,6 @@ REQUIREMENTS = {
         os.path.join(sysconfig.get_path("include"), "Python.h"),
         f"{PYTHON_PACKAGE}-dev",
         after=("cc",),
-    ),
-    "extensions": Requirement(
-        "relay's C extensions",
-        _has_extensions,
-        hint=f"apt install gcc {PYTHON_PACKAGE}-dev, remove .venv and unset RELAY_PURE",
     ),
     "go": Requirement(
         "Go 1.27 or later", lambda: _version_at_least((1, 27), "go", "version"), hint="see go.dev/doc/install"

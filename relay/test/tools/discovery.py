@@ -96,8 +96,7 @@ def resolve(name, cwd=ROOT):
 
 def _find_path(name, cwd):
     """Return the Python file, or the directory with tests, that ``name`` is the path of; None if there is none."""
-    # Under bin/sanitized, TESTS is a tree of symbolic links to the files of the checkout.
-    real_tests = (TESTS / "__init__.py").resolve().parent
+    real_tests = TESTS.resolve()
     for base in (Path(cwd), real_tests, real_tests.parent.parent):
         path = (base / name).resolve()
         if name and real_tests.is_relative_to(path):

@@ -8,6 +8,7 @@ import argparse
 import collections
 import contextlib
 import dataclasses
+import functools
 import os
 import shutil
 import signal
@@ -19,11 +20,18 @@ import time
 from pathlib import Path
 
 from relay.test.support.servers import forking
-from relay.test.tools import schedule
+from relay.test.tools import compiled_copy, schedule
 from relay.test.tools.descendants import adopt_orphans, stop_descendants
 from relay.test.tools.discovery import UnknownTestError, resolve, short_name, split_name
 from relay.test.tools.report import Results
-from relay.test.tools.suites import needs_real_starts, suite_names, weekly_part_of
+from relay.test.tools.suites import (
+    is_compiled_in_ci,
+    is_never_compiled,
+    needs_real_starts,
+    never_compiled_parts,
+    suite_names,
+    weekly_part_of,
+)
 
 DESCRIPTION = """\
 Runs ruff, mypy and the self-contained tests. bin/test-extended and bin/test-weekly
@@ -43,33 +51,13 @@ environment variables:
   RELAY_TEST_JOBS=N            the default for --jobs
   RELAY_TEST_REACTOR=epoll|uv  the reactor (default: uv, if it is available)
   RELAY_TEST_HANG_S=N          end a test that runs longer (default: 1200)
-  RELAY_PURE=1                 do not use the C extensions
-  RELAY_SANITIZE=1             run the C extensions under AddressSanitizer;
-                               without names, run only their tests
 
 The last line is always "N passed, N failed, N skipped". A failed check counts
 as one failure.
 """
 CHECKS = {"mypy": ["mypy"], "ruff": ["ruff", "check", "."], "format": ["ruff", "format", "--check", "."]}
-EXTENSION_TESTS = [
-    "test_speedups",
-    "test_room_states",
-    "test_fastpath",
-    "test_fastpath_batches",
-    "test_fastpath_json",
-    "test_fastpath_writer",
-    "test_fastpath_links",
-    "test_fastpath_remote_calls",
-    "test_fastpath_mqtt",
-    "test_fastpath_inspection",
-    "test_fastpath_fuzz",
-    "test_tls_records",
-    "test_binary_codec",
-    "test_stream",
-    "test_websocket",
-    "test_websocket_machine",
-    "test_reactor_joined",
-]
+COMPILE = "compile"
+"""The label of the job that updates the compiled copy."""
 SOURCE_SCANS = (
     "test_architecture",
     "test_dialing_rules",
@@ -86,7 +74,7 @@ class Interrupted(BaseException):
     """The runner received one of ``STOP_SIGNALS``. The argument is the signal's number."""
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(eq=False)
 class Job:
     """One child process: a static check or a batch of tests.
 
@@ -95,6 +83,7 @@ class Job:
         is_check: Whether the exit status is its only result.
         live: Whether it writes to the runner's own output instead of a file.
         may_fork: Whether its nodes may come from the fork servers.
+        is_compiled: Whether it runs in the compiled copy, and so has to wait for the job ``COMPILE``.
     """
 
     label: str
@@ -103,6 +92,7 @@ class Job:
     is_check: bool = False
     live: bool = False
     may_fork: bool = False
+    is_compiled: bool = False
 
     def start(self, fork_servers=None):
         """Start the process and return its pid. The caller has to wait for it, and then call ``finish``."""
@@ -112,6 +102,7 @@ class Job:
         with (self.directory / "output").open("wb") as output:
             self.process = subprocess.Popen(
                 self.command,
+                cwd=compiled_copy.COPY if self.is_compiled else None,
                 env=os.environ | variables,
                 stdin=subprocess.DEVNULL,
                 stdout=None if self.live else output,
@@ -132,39 +123,49 @@ class Job:
         return results
 
 
-def batch_job(names, directory, trial_options=(), live=False):
+def batch_job(names, directory, trial_options=(), live=False, is_compiled=False):
     """Return the job that runs the tests called ``names``."""
     command = [
-        sys.executable,
+        str(compiled_copy.PYTHON) if is_compiled else sys.executable,
         "-m",
         "relay.test.tools.report",
         f"--reporter={'verbose' if live else 'text'}",
         f"--results={directory / 'results.json'}",
         f"--temp-directory={directory / 'trial'}",
+        *(["--compiled"] if is_compiled else []),
         *trial_options,
         *names,
     ]
     may_fork = not any(map(needs_real_starts, names))
-    return Job(" ".join(map(short_name, names)), command, directory, live=live, may_fork=may_fork)
+    label = " ".join(map(short_name, names))
+    return Job(label, command, directory, live=live, may_fork=may_fork, is_compiled=is_compiled)
 
 
 def run_jobs(jobs, limit, results, fork_servers):
-    """Run ``jobs`` in order, at most ``limit`` at a time, and add each one's outcome to ``results``."""
-    waiting, running = collections.deque(jobs), {}
+    """Run ``jobs`` in order, at most ``limit`` at a time, and add each one's outcome to ``results``.
+
+    Args:
+        fork_servers: A function that returns the servers for compiled jobs, or those for the others.
+    """
+    waiting = [job for job in jobs if not job.is_compiled]
+    running, finished_count = {}, 0
     while waiting or running:
         while waiting and len(running) < limit:
-            job = waiting.popleft()
-            running[job.start(fork_servers)] = job
+            job = waiting.pop(0)
+            running[job.start(fork_servers(job.is_compiled))] = job
         pid, status = os.wait()
         job = running.pop(pid, None)
         if job is None:
             continue  # An adopted orphan.
         outcome = job.finish(os.waitstatus_to_exitcode(status))
         results.add(outcome)
+        finished_count += 1
+        if job.label == COMPILE and not outcome.failed:
+            waiting = [each for each in jobs if each.is_compiled or each in waiting]
         if not job.live:
-            progress = f"[{len(jobs) - len(waiting) - len(running)}/{len(jobs)}]"
+            progress = f"[{finished_count}/{len(jobs)}]"
             verdict = "FAILED" if outcome.failed else "ok"
-            label = textwrap.shorten(job.label, 90, placeholder=" ...")
+            label = textwrap.shorten(f"compiled: {job.label}" if job.is_compiled else job.label, 90, placeholder=" ...")
             print(f"{progress:>9} {verdict:6} {time.monotonic() - job.started:4.0f} s  {label}")
 
 
@@ -179,30 +180,53 @@ def batch_kind(name):
     return needs_real_starts(name), split_name(name)[0] in SOURCE_SCANS
 
 
+def assign_builds(names, should_compile):
+    """Return whether each name runs compiled. The parts of those that cannot are added, as names of their own."""
+    builds = {}
+    for name in names:
+        builds[name] = should_compile(name) and not is_never_compiled(name)
+        if builds[name]:
+            builds |= dict.fromkeys(never_compiled_parts(name), False)
+    return builds
+
+
 def plan(options, scratch):
     """Return the jobs that the command line asks for."""
-    names, jobs = options.names, []
-    shard, shard_count = options.shard
-    if not names and os.environ.get("RELAY_SANITIZE"):
-        names = EXTENSION_TESTS
-    elif not names:
-        names = [name for suite in options.suites for name in suite_names(suite)]
-        if "quick" in options.suites and shard == 1:
-            jobs = [Job(name, [sys.executable, "-m", *args], scratch / name, True) for name, args in CHECKS.items()]
+    checks = []
+    shard, _ = options.shard
+    if not options.names and "quick" in options.suites and shard == 1:
+        checks = [Job(name, [sys.executable, "-m", *args], scratch / name, True) for name, args in CHECKS.items()]
+    tests = plan_tests(options, scratch)
+    if not any(job.is_compiled for job in tests):
+        return checks + tests
+    command = [sys.executable, "-m", compiled_copy.__name__]
+    return [Job(COMPILE, command, scratch / COMPILE, is_check=True, live=tests[0].live), *checks, *tests]
+
+
+def plan_tests(options, scratch):
+    """Return the jobs that run this shard's tests."""
+    names = options.names or [name for suite in options.suites for name in suite_names(suite)]
     selected = select(names, options.cwd)
-    is_suite = not options.names and not os.environ.get("RELAY_SANITIZE")
-    if not is_suite and shard_count == 1 and all(len(resolve(name, options.cwd)) == 1 for name in names):
-        return [batch_job(selected, scratch / "1", options.trial, live=True)]
+    shard, shard_count = options.shard
+    if options.names and shard_count == 1 and all(len(resolve(name, options.cwd)) == 1 for name in names):
+        builds = assign_builds(selected, options.should_compile)
+        if len(set(builds.values())) == 1:
+            return [batch_job(selected, scratch / "1", options.trial, live=True, is_compiled=any(builds.values()))]
+
     durations = schedule.load_durations()
     seconds = {name: schedule.estimate(name, durations) for name in selected}
-    in_shard = schedule.make_shards(seconds, shard_count)[shard - 1]
-    batches = schedule.make_batches({name: seconds[name] for name in in_shard}, options.jobs, kind_of=batch_kind)
+    builds = assign_builds(schedule.make_shards(seconds, shard_count)[shard - 1], options.should_compile)
     trial_options = options.trial
-    if is_suite and "weekly" not in options.suites:
+    if not options.names and "weekly" not in options.suites:
         trial_options = ["--without-weekly-parts", *trial_options]
+        builds = {name: is_compiled for name, is_compiled in builds.items() if not weekly_part_of(name)}
+    seconds = {name: seconds.get(name, schedule.UNKNOWN_UNIT_S) for name in builds}
+    batches = schedule.make_batches(seconds, options.jobs, kind_of=lambda name: (builds[name], *batch_kind(name)))
     # Two characters name each directory, because the path of a test's Unix socket is limited to 107 bytes.
-    directories = [scratch / f"{number:02x}" for number in range(1, len(batches) + 1)]
-    return jobs + [batch_job(batch, path, trial_options) for batch, path in zip(batches, directories, strict=True)]
+    return [
+        batch_job(batch, scratch / f"{number:02x}", trial_options, is_compiled=builds[batch[0]])
+        for number, batch in enumerate(batches, start=1)
+    ]
 
 
 def summary(results, skips_fail):
@@ -262,7 +286,21 @@ def parse_arguments(argv):
     parser.add_argument(
         "--real-starts", action="store_true", help="start every node in a new interpreter, not by forking"
     )
-    parser.set_defaults(suites=["quick"])
+    parser.set_defaults(suites=["quick"], should_compile=lambda name: False)
+    parser.add_argument(
+        "--compiled",
+        action="store_const",
+        dest="should_compile",
+        const=lambda name: True,
+        help="run the tests and their nodes from the compiled copy of bin/compile, except those that need a mock",
+    )
+    parser.add_argument(
+        "--partly-compiled",
+        action="store_const",
+        dest="should_compile",
+        const=is_compiled_in_ci,
+        help="the same for only the integration and interoperability tests, the manual's samples and the fuzzers",
+    )
     parser.add_argument(
         "--with-extended",
         action="store_const",
@@ -307,7 +345,15 @@ def main():
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, _interrupt)
         server_count = 0 if options.real_starts or "weekly" in options.suites else forking.SERVER_COUNT
-        with contextlib.closing(forking.ForkServers(scratch, server_count)) as fork_servers:
+        with contextlib.ExitStack() as stack:
+
+            @functools.cache
+            def fork_servers(is_compiled):
+                python = compiled_copy.PYTHON if is_compiled else sys.executable
+                directory = scratch / ("compiled" if is_compiled else "source")
+                directory.mkdir()
+                return stack.enter_context(contextlib.closing(forking.ForkServers(directory, server_count, python)))
+
             run_jobs(jobs, options.jobs, results, fork_servers)
     except Interrupted as interrupted:
         stopped_by = signal.Signals(interrupted.args[0])

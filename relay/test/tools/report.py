@@ -1,6 +1,7 @@
 """Runs trial and writes its results to a file. ``bin/test`` runs each batch of tests through this module.
 
-Usage: ``python -m relay.test.tools.report [--results=FILE] [--without-weekly-parts] [trial's options] names``
+Usage: ``python -m relay.test.tools.report [--results=FILE] [--without-weekly-parts] [--compiled] [trial's options]
+names``
 
 Environment variables:
     RELAY_TEST_REACTOR: The reactor to run the tests on, by twistd's name for it. The default is ``uv`` if available.
@@ -14,6 +15,7 @@ import faulthandler
 import gc
 import importlib.util
 import json
+import operator
 import os
 import sys
 import time
@@ -24,9 +26,10 @@ from twisted.python.reflect import qual
 from twisted.scripts import trial
 from twisted.trial import runner
 
+from relay.compiled import is_compiled
 from relay.test.support.servers.forking import ForkedProcess
 from relay.test.tools.discovery import UnknownTestError, qualified, split_name
-from relay.test.tools.suites import weekly_part_of
+from relay.test.tools.suites import is_never_compiled, weekly_part_of
 
 HANG_S_DEFAULT = "1200"
 """Catches tests that block. Trial itself fails a test that waits for a Deferred for more than two minutes."""
@@ -68,7 +71,8 @@ class Results:
         self.passed += other.passed
         self.failed += other.failed
         self.skipped |= other.skipped
-        self.times |= other.times
+        for name, times in other.times.items():  # A module may run partly compiled and partly not.
+            self.times[name] = [*map(operator.add, self.times.get(name, (0.0, 0.0)), times, strict=True)]
 
 
 def _clocks():
@@ -131,18 +135,25 @@ def _is_test_case(module, name):
     return isinstance(value, type) and any(each.startswith("test_") for each in dir(value))
 
 
-class LoaderWithoutWeeklyParts(runner.TestLoader):
-    """Leaves out the tests in ``WEEKLY_PARTS``, so that they do not count as skipped."""
+def loader_without(*conditions):
+    """Return a loader class that leaves out each test whose name meets a condition, so that it is not even skipped."""
 
-    def getTestCaseNames(self, klass):  # noqa: N802
-        prefix = f"{qual(klass)}.{self.methodPrefix}"
-        return [suffix for suffix in super().getTestCaseNames(klass) if not weekly_part_of(prefix + suffix)]
+    class Loader(runner.TestLoader):
+        def getTestCaseNames(self, klass):  # noqa: N802
+            prefix = f"{qual(klass)}.{self.methodPrefix}"
+            suffixes = super().getTestCaseNames(klass)
+            return [suffix for suffix in suffixes if not any(condition(prefix + suffix) for condition in conditions)]
+
+    return Loader
 
 
 class Options(trial.Options):
-    """Trial's options, plus ``--results`` and ``--without-weekly-parts``."""
+    """Trial's options, plus ``--results``, ``--without-weekly-parts`` and ``--compiled``."""
 
-    optFlags = [["without-weekly-parts", None, "Leave out the parts of the modules that bin/test-weekly runs."]]
+    optFlags = [
+        ["without-weekly-parts", None, "Leave out the parts of the modules that bin/test-weekly runs."],
+        ["compiled", None, "Fail unless relay is compiled, and leave out the tests that cannot run so."],
+    ]
     optParameters = [["results", None, None, "Write the results to this file as JSON."]]
 
     def postOptions(self):
@@ -150,8 +161,11 @@ class Options(trial.Options):
         # This imports test modules, so it has to wait until --reactor has installed the reactor.
         for name in self["tests"]:
             check_name(name)
-        if self["without-weekly-parts"]:
-            runner.TestLoader = LoaderWithoutWeeklyParts  # trial.run() offers no other way to choose a loader.
+        if self["compiled"] and not is_compiled():
+            sys.exit(f"bin/test: {sys.executable} does not run the compiled modules")
+        conditions = {"without-weekly-parts": weekly_part_of, "compiled": is_never_compiled}
+        # trial.run() offers no other way to choose a loader.
+        runner.TestLoader = loader_without(*(condition for flag, condition in conditions.items() if self[flag]))
         if self["results"] is not None:
             self["reporter"] = recording(self["reporter"], self["tests"], Path(self["results"]).absolute())
 

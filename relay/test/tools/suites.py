@@ -5,7 +5,7 @@ The extended suite is defined as everything else, so no module can be missed by 
 """
 
 from relay.test.support.paths import TESTS
-from relay.test.tools.discovery import find_test_files, module_name, qualified, split_name
+from relay.test.tools.discovery import find_test_files, module_name, qualified, short_name, split_name
 
 QUICK_DIRECTORIES = ("unit", "integration", "project")
 EXTENDED_MODULES = frozenset(
@@ -219,6 +219,49 @@ REAL_START_MODULES = frozenset(
     )
 )
 """The modules whose nodes are never forked; see ``support/servers/fork_server.py``. Nor are the weekly suite's."""
+COMPILED_DIRECTORIES = ("integration", "interop")
+COMPILED_MODULES = frozenset(
+    (
+        # The manual's samples, today's and the last release's:
+        "test_backend_doubts",
+        "test_call_log_example",
+        "test_doc_samples",
+        "test_doubts",
+        "test_examples",
+        "test_guard_samples",
+        "test_last_release",
+        "test_node_doc",
+        "test_operating_doc",
+        "test_password_sample",
+        "test_shipped_examples",
+        "test_testing_isolation",
+    )
+)
+FUZZER_SUFFIXES = ("_fuzz", "_garbage", "_spoofed")
+"""With ``--partly-compiled``, those directories and modules run compiled, and so do the modules with these suffixes."""
+NEVER_COMPILED = {}
+"""The modules, classes and tests that run uncompiled even with ``--compiled``, each with its reason.
+
+Compiled code refuses a mock for one of its classes, and ignores a patch of its functions. Nothing else is a reason:
+any other difference is a bug. An entry does not include the subclasses of its class.
+"""
+
+
+def is_compiled_in_ci(name):
+    """Return whether ``--partly-compiled`` runs the test or module with this dotted name on the compiled copy."""
+    stem = split_name(name)[0]
+    directory = name.removeprefix("relay.test.").partition(".")[0]
+    return directory in COMPILED_DIRECTORIES or stem in COMPILED_MODULES or stem.endswith(FUZZER_SUFFIXES)
+
+
+def is_never_compiled(name):
+    """Return whether an entry of ``NEVER_COMPILED`` includes the test, class or module with this dotted name."""
+    return any(f"{short_name(name)}.".startswith(f"{entry}.") for entry in NEVER_COMPILED)
+
+
+def never_compiled_parts(name):
+    """Return the dotted names of the entries of ``NEVER_COMPILED`` that are parts of this module or class."""
+    return [qualified(entry) for entry in NEVER_COMPILED if entry.startswith(f"{short_name(name)}.")]
 
 
 def needs_real_starts(name):

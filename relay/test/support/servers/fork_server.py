@@ -46,7 +46,7 @@ EARLY_VARIABLES = (
     # The interpreter and the C libraries read these.
     "PYTHON", "_PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "OPENSSL_", "SSL_", "UV_", "COVERAGE_",
     # The preloaded modules read these.
-    "RELAY_PURE", "LISTEN_", "HOME", "PROMETHEUS_", "prometheus_", "CRYPTOGRAPHY_", "ZOPE_", "PURE_PYTHON",
+    "LISTEN_", "HOME", "PROMETHEUS_", "prometheus_", "CRYPTOGRAPHY_", "ZOPE_", "PURE_PYTHON",
     "PYREPL_",
 )  # fmt: skip
 """The prefixes of the environment variables that it is too late to change after a fork, except ``PYTHONPATH``."""

@@ -32,23 +32,25 @@ _turns = itertools.count()
 class ForkServers:
     """Fork servers whose sockets are in ``directory``. There are none where they cannot work.
 
+    They run ``python``, and serve only the tests that do too.
+
     Attributes:
         environment: The variables with which a process finds them.
     """
 
-    def __init__(self, directory, count=SERVER_COUNT):
+    def __init__(self, directory, count=SERVER_COUNT, python=sys.executable):
         addresses = [str(directory / f"fork{number}") for number in range(count)]
         if sys.platform != "linux" or any(len(os.fsencode(address)) > ADDRESS_BYTES_MAX for address in addresses):
             addresses = []
-        self._processes = [self._start(address) for address in addresses]
+        self._processes = [self._start(address, python) for address in addresses]
         self.environment = {VARIABLE: os.pathsep.join(addresses)}
 
-    def _start(self, address):
+    def _start(self, address, python):
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(address)
             listener.listen()
             return subprocess.Popen(
-                [sys.executable, fork_server.__file__, str(listener.fileno()), str(os.getpid())],
+                [python, fork_server.__file__, str(listener.fileno()), str(os.getpid())],
                 env=os.environ | {"PYTHONPATH": ""},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
+from relay.compiled import UNIT, is_compiled
 from relay.interfaces.problems import PROBLEM_KINDS
 from relay.test.support.servers.server_process import ServerProcess
 from relay.testing._process import responds_ok
@@ -36,8 +37,8 @@ def twistd_command(config_file: Path, python: str = sys.executable) -> list[str]
 
 
 def inherited() -> dict[str, str]:
-    """Return the environment for a relay process, without any ``RELAY_`` variables except ``RELAY_PURE``."""
-    return {name: value for name, value in os.environ.items() if name == "RELAY_PURE" or not name.startswith("RELAY_")}
+    """Return the environment for a relay process, without any ``RELAY_`` variables."""
+    return {name: value for name, value in os.environ.items() if not name.startswith("RELAY_")}
 
 
 class Terminal:
@@ -138,7 +139,16 @@ class NodeProcess(ServerProcess):
         environment["PYTHONPATH"] = str(self.folder)  # for plugins that a test writes there
         environment |= self.environment
         self.launch(self.inside(twistd_command(self.file, self.python)), self.ready, environment)
+        # A wrapper would be the process instead of the node, and another path may lead to another release.
+        if self.python == sys.executable and self.inside is list and "PYTHONPATH" not in self.environment:
+            self._check_build()
         return self
+
+    def _check_build(self) -> None:
+        """Fail if the tests run compiled, but the node does not."""
+        if is_compiled() and sys.platform == "linux":
+            libraries = Path(f"/proc/{self.process.pid}/maps").read_text()
+            assert UNIT.replace(".", "/") in libraries, "the tests are compiled, but this node is not"
 
     def ready(self) -> bool:
         """Return whether the node serves clients, according to ``/readyz`` or its Unix socket.
