@@ -227,7 +227,8 @@ class NodeApi:
         stored = self._hub.stored_subscriptions
         if stored.counts and stored.matches(realm, message.name):
             reached = start_coroutine(self._wait_for_sessions(message, reached))
-        return PortableDeferred(reached) if isinstance(reached, Deferred) else reached
+        # Testing for ``Deferred``, an abstract base class, would take ten times as long.
+        return reached if isinstance(reached, int) else PortableDeferred(reached)
 
     async def _wait_for_sessions(self, message: Message, reached: int | Deferred[int]) -> int:
         count = await reached if isinstance(reached, Deferred) else reached

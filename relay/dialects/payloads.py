@@ -24,13 +24,15 @@ class _LastValidJson:
 
 LAST_VALID_JSON: Final = _LastValidJson()
 
+_check_syntax: Final = msgspec.json.Decoder(msgspec.Raw).decode
+
 
 def require_json(body: bytes) -> bytes:
     """Return ``body`` for embedding in a JSON frame. Raises ``BadBody`` unless it is valid UTF-8 JSON."""
     if body is LAST_VALID_JSON.body:
         return body
     try:
-        msgspec.json.decode(body, type=msgspec.Raw)
+        _check_syntax(body)
         if not body.isascii():
             body.decode()
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

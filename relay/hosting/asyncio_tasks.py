@@ -180,14 +180,19 @@ def allow_deferreds_in_tasks(loop: asyncio.AbstractEventLoop) -> None:
         loop.set_task_factory(_TaskFactory(factory))
 
 
+def can_start_eagerly(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether ``create_task`` runs the first step at once. The application's task factory may not allow that."""
+    factory = loop.get_task_factory()
+    return type(factory) is _TaskFactory and factory._previous is None
+
+
 def create_task[T](
     loop: asyncio.AbstractEventLoop, coroutine: DeferredAwareCoroutine[T], name: str, context: Context
 ) -> asyncio.Task[T]:
-    """Create a task that runs in a copy of ``context``."""
-    factory = loop.get_task_factory()
-    if type(factory) is _TaskFactory and factory._previous is None:
+    """Create a task that runs in ``context``, or in a copy of it. See also ``can_start_eagerly``."""
+    if can_start_eagerly(loop):
         # This is all that the factory would do, since the coroutine is wrapped already.
-        return asyncio.Task(coroutine, loop=loop, name=name, context=context.copy())
+        return asyncio.Task(coroutine, loop=loop, name=name, context=context, eager_start=True)
     # Passing the context as an argument would break a task factory that lacks that parameter.
     return context.run(loop.create_task, coroutine, name=name)
 

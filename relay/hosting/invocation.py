@@ -7,14 +7,13 @@ import inspect
 import math
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
-from functools import partial
 from types import coroutine as generator_coroutine
 from typing import TYPE_CHECKING, Any, Final, final
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.python.failure import Failure
 
-from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, create_task, running_task
+from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, can_start_eagerly, create_task, running_task
 from relay.hosting.contexts import CURRENT_WORK
 from relay.util.coroutines import CANCELLATIONS, drop_driving_frames
 
@@ -57,6 +56,7 @@ class Invocation(Deferred[Any]):
         self.was_cancelled = False
         self.cancelled_at = math.inf
         self._cancel_code: Callable[[], object] | None = None  # None unless the code is waiting.
+        self._task: asyncio.Task[Any] | None = None  # The loop refers to a task only weakly.
         self._interruption: BaseException | None = None
         self._end_waiters: list[Deferred[None]] = []
 
@@ -104,11 +104,14 @@ class Invocation(Deferred[Any]):
         running.addBoth(self._finish)
 
     def start_task(self, loop: asyncio.AbstractEventLoop, coroutine: Steps, context: Context) -> None:
-        """Run a coroutine as an asyncio task."""
+        """Run a coroutine as an asyncio task, from the loop's next iteration on, in a copy of ``context``."""
         self._begin_waiting(coroutine, context)
-        task = create_task(loop, _TaskCoroutine(coroutine, self), self.entry.label, context)
-        self._cancel_code = partial(_cancel_once_started, task, coroutine)  # The loop refers to a task only weakly.
-        task.add_done_callback(self._task_done)
+        self._cancel_code = self._cancel_task
+        if can_start_eagerly(loop):
+            # An ordinary task would start at the same time, but would take another iteration to report its result.
+            loop.call_soon(self._create_task, loop, coroutine, context.copy())
+        else:
+            self._create_task(loop, coroutine, context)
 
     async def continue_inline(self, coroutine: Steps, awaited: object, context: Context) -> None:
         """Run the rest of a coroutine as a part of the one that awaits this, and discard its outcome."""
@@ -183,6 +186,25 @@ class Invocation(Deferred[Any]):
         self._interruption = None
         return interruption
 
+    def _create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Steps, context: Context) -> None:
+        task = create_task(loop, _TaskCoroutine(coroutine, self), self.entry.label, context)
+        if task.done():
+            self._task_done(task)
+        else:
+            self._task = task
+            task.add_done_callback(self._task_done)
+
+    def _cancel_task(self) -> None:
+        """Cancel the task, but let it reach its first ``await``, as a coroutine that Twisted runs always does."""
+        coroutine: Any = self.code
+        if coroutine is None:
+            return  # It has ended without waiting.
+        if self._task is not None and inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED:
+            self._task.cancel()
+        else:
+            assert self.entry.loop is not None
+            self.entry.loop.call_soon(self._cancel_task)
+
     def _task_done(self, task: asyncio.Task[Any]) -> None:
         if task.cancelled():
             self._finish(Failure(CancelledError()))
@@ -192,7 +214,7 @@ class Invocation(Deferred[Any]):
             self._finish(task.result())
 
     def _finish(self, outcome: object) -> None:
-        self._cancel_code = self.code = self.generator = self._interruption = None
+        self._cancel_code = self._task = self.code = self.generator = self._interruption = None
         # The original refers to this object, and a node rarely collects cycles.
         self.context = self.context.copy()
         self.context.run(CURRENT_WORK.set, self.entry)
@@ -290,11 +312,3 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
 
 def discard_reported(failure: Failure) -> None:
     """Discard the failure of an invocation whose result is unused. Its entry has reported it, if it was unexpected."""
-
-
-def _cancel_once_started(task: asyncio.Task[Any], coroutine: Steps) -> None:
-    """Cancel ``task``, but let it reach its first ``await``, as a coroutine that Twisted runs always does."""
-    if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
-        task.get_loop().call_soon(task.cancel)
-    else:
-        task.cancel()
