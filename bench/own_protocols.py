@@ -27,7 +27,8 @@ from twisted.web.resource import Resource
 
 from relay.bench.certificates import make_certificate
 from relay.http.connection import HttpFactory
-from relay.http.message import Request, Response
+from relay.http.message import Response
+from relay.http.request import Request
 from relay.http.site import Route, Site
 from relay.protocols.tls_records import TlsProtocol
 from relay.util.timer_wheel import TimerWheel

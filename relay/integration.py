@@ -4,7 +4,8 @@ See ``docs/guides/custom-protocols.md``.
 """
 
 from relay.compat.base import Integration
-from relay.http.message import Request, Response
+from relay.http.message import Response
+from relay.http.request import Request
 from relay.http.site import Route
 from relay.node.service import NodeService, NodeServices
 

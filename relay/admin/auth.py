@@ -54,8 +54,9 @@ from relay.core.internode.interfaces import PeerRequests
 from relay.core.permissions import Permissions, backend_permissions
 from relay.core.sessions.internal_session import METHOD
 from relay.errors import AuthUnavailable, Expired, RelayError, Unauthenticated, Unavailable
-from relay.http.message import HttpError, Request, SiteLogin
+from relay.http.message import HttpError, SiteLogin
 from relay.http.origin import allows, same_host
+from relay.http.request import Request
 from relay.util.coroutines import start_coroutine
 from relay.util.timer_wheel import TimerCall, TimerWheel
 from relay.wire.trace_context import fields_of_headers

@@ -20,7 +20,8 @@ from prometheus_client.registry import Collector
 from relay.core.queues.metrics import EVENTS
 from relay.core.queues.overdue import overdue_ms
 from relay.http._content_coding import accepts_gzip
-from relay.http.message import Request, Response
+from relay.http.message import Response
+from relay.http.request import Request
 from relay.util.collection_pauses import collection_pauses
 from relay.util.process_limits import resident_bytes
 from relay.wire import kinds

@@ -15,7 +15,8 @@ from relay.http.message import SiteLogin
 from relay.http.resource import RouteResource, connection_peer, has_client_left
 
 if TYPE_CHECKING:
-    from relay.http.message import HttpPeer, Request
+    from relay.http.message import HttpPeer
+    from relay.http.request import Request
     from relay.http.site import Route
 
 

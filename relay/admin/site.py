@@ -19,7 +19,8 @@ from relay.admin.auth import ApiKeyAuthenticator
 from relay.admin.dispatcher import Caller
 from relay.config import Http, Listener
 from relay.dialects.registry import ADMIN
-from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
+from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Response
+from relay.http.request import Request
 from relay.http.site import Route, Site, health_route
 from relay.http.static_memory import file
 from relay.interfaces.problems import PROBLEM_KINDS

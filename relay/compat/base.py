@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from relay.config.registry import OutsideService, Registry
     from relay.core.auth.sources import ConfiguredAuthenticator
     from relay.dialects.spec import DialectSpec
-    from relay.http.message import Request
+    from relay.http.request import Request
     from relay.http.site import Route
     from relay.nat.proxy.connectors import Connector
     from relay.node.service import NodeService, NodeServices

@@ -5,7 +5,6 @@ Others, such as a request ID, may differ in each request without making the serv
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 from relay.http.client_address import PROXY_HEADERS, X_FORWARDED
@@ -16,6 +15,6 @@ _HANDLING: Final = (b"content-encoding", b"content-type", b"upgrade")
 _NAMES: Final = frozenset((*_CREDENTIALS, *_ORIGIN, *_HANDLING, *PROXY_HEADERS))
 
 
-def select_cached_headers(headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+def select_cached_headers(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     """Return the headers that identify the caller or its address, or select the route or the body's decoder."""
     return [header for header in headers if header[0] in _NAMES or header[0].startswith(X_FORWARDED)]

@@ -159,3 +159,9 @@ class RequestBody:
         self.failure = HttpError(
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the body is larger than {self.bytes_max} bytes, the limit here"
         )
+
+
+async def empty_body() -> AsyncGenerator[bytes]:
+    """Yield the pieces of a request that has no body."""
+    return
+    yield b""

@@ -17,7 +17,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.http.body import RequestBody
-from relay.http.message import JSON, NO_STORE, TAKEN_OVER, HeadCache, HttpError, Request, Response
+from relay.http.message import JSON, NO_STORE, TAKEN_OVER, HttpError, Response
+from relay.http.request import HeadCache, Request
 from relay.http.response_writer import (
     PIECE_BYTES_MAX,
     close_unsent_body,
@@ -32,9 +33,9 @@ from relay.util.coroutines import run_eagerly, start_coroutine
 
 if TYPE_CHECKING:
     from relay.http.connection import HttpConnection
-    from relay.http.head import ParsedHead
+    from relay.http.message import ParsedHead
 
-log = Logger()
+log = Logger(__name__)
 
 FAILED: Final = HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "the node failed to answer; its log has the error")
 LATE: Final = HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the answer took too long")
@@ -71,9 +72,14 @@ class HttpExchange:
 
         cache = connection.head_cache
         options = connection.factory.options
-        if cache is None or cache.options is not options or cache.key != head.cache_key:
-            _, cached_headers = head.cache_key
-            cache = connection.head_cache = HeadCache(cached_headers, options, head.cache_key)
+        if (
+            cache is None
+            or cache.options is not options
+            or cache.query != head.query
+            or cache.headers != head.cached_headers
+        ):
+            cache = HeadCache(head.cached_headers, options, head.query)
+            connection.head_cache = cache
 
         self._request = Request(head, connection.client, cache)
         self._route = connection.factory.site.find(self._request)
@@ -94,7 +100,7 @@ class HttpExchange:
             self._handle_failure(Failure())
             return
 
-        if isinstance(result, bytes | Response):
+        if isinstance(result, (bytes, Response)):
             self._send_result(result)
         else:
             self._work = result

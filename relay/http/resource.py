@@ -18,8 +18,8 @@ from twisted.web.server import NOT_DONE_YET
 
 from relay.http.body import RequestBody
 from relay.http.exchange import FAILED, LATE
-from relay.http.head import ParsedHead
-from relay.http.message import HeadCache, HttpError, HttpPeer, Request, Response
+from relay.http.message import HttpError, HttpPeer, ParsedHead, Response
+from relay.http.request import HeadCache, Request
 from relay.http.response_writer import ResponseWriter, in_pieces, is_bodiless
 from relay.http.site import Route, RouteFinder
 from relay.util.coroutines import start_coroutine

@@ -15,7 +15,8 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 from twisted.internet.defer import Deferred
 
-from relay.http.message import TEXT, Handler, HttpError, Request, Response, RouteLimits
+from relay.http.message import TEXT, Handler, HttpError, Response, RouteLimits
+from relay.http.request import Request
 
 
 def render_plain_error(error: HttpError) -> Response:

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from relay.http.message import Headers, HttpError, Request, Response
+from relay.http.message import Headers, HttpError, Response
+from relay.http.request import Request
 from relay.http.response_writer import PIECE_BYTES_MAX
 from relay.http.site import Route
 from relay.http.static_memory import etag_matches

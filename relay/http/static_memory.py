@@ -8,7 +8,8 @@ from hashlib import sha256
 from http import HTTPStatus
 
 from relay.http._content_coding import accepts_gzip
-from relay.http.message import Handler, Headers, Request, Response
+from relay.http.message import Handler, Headers, Response
+from relay.http.request import Request
 
 
 def etag_matches(request: Request, tag: bytes) -> bool:

@@ -26,7 +26,7 @@ from relay.http2.status import Trailers, trailers
 from relay.util.timer_wheel import TimerEntry
 
 if TYPE_CHECKING:
-    from relay.http.message import Request
+    from relay.http.request import Request
     from relay.http2.connection import Http2Connection
 
 HEAD: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]

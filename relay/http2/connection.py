@@ -28,8 +28,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.http._cached_headers import select_cached_headers
-from relay.http.head import ParsedHead
-from relay.http.message import HeadCache, Headers, HttpPeer, Request
+from relay.http.message import Headers, HttpPeer, ParsedHead
+from relay.http.request import HeadCache, Request
 from relay.http2 import status
 from relay.http2.call import GrpcCall, timeout_s
 from relay.http2.flow_control import SendScheduler

@@ -17,7 +17,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.errors import FrameTooLarge, RemoteProtocolError
-from relay.http.message import HttpError, Request
+from relay.http.message import HttpError
+from relay.http.request import Request
 from relay.http2 import status
 from relay.http2.call import GrpcCall
 from relay.util.coroutines import run_eagerly

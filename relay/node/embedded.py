@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from twisted.logger import LogEvent
 
     from relay.client.api import Client
-    from relay.http.message import Request
+    from relay.http.request import Request
     from relay.node.workers.identity import WorkerIdentity
     from relay.protocols.listener import ListenerService
 

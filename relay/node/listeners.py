@@ -25,7 +25,7 @@ from relay.config.listener import EXTERNAL
 from relay.dialects.registry import ADMIN, GRPC, PROXY
 from relay.errors import ConfigError
 from relay.http import static_directory
-from relay.http.message import Request
+from relay.http.request import Request
 from relay.http.site import Route, RouteFinder, Site
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService

@@ -19,7 +19,8 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.http.message import HttpPeer, Request
+from relay.http.message import HttpPeer
+from relay.http.request import Request
 from relay.http2 import status
 from relay.protocols.http.server import REFUSED, ListenerHttpPeer
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, switch_protocol

@@ -10,7 +10,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from relay.http.message import Request
+from relay.http.request import Request
 from relay.http2 import status
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.protobuf import Enumeration, Field, File, GeneratedClasses, MessageDefinition, Method, Service

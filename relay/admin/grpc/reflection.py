@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from relay.http.message import Request
+from relay.http.request import Request
 from relay.http2 import status
 from relay.wire.protobuf import Field, File, GeneratedClasses, MessageDefinition, Method, Service
 

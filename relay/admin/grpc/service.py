@@ -27,7 +27,7 @@ from relay.admin.rest import problems
 from relay.admin.schema.base import Operation
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.messages import Call as CallRequest
-from relay.http.message import Request
+from relay.http.request import Request
 from relay.http2 import status
 from relay.http2.call import GrpcCall, timeout_s
 from relay.http2.methods import (

@@ -34,8 +34,9 @@ from relay.admin.schema.application import DESCRIBE_APPLICATION, DescribeApplica
 from relay.admin.schema.base import Operation, Reply
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.messages import CALL, PUBLISH
-from relay.http.message import JSON, NO_STORE, Handler, HttpError, Request, Response, RouteLimits
+from relay.http.message import JSON, NO_STORE, Handler, HttpError, Response, RouteLimits
 from relay.http.query import known_parameters
+from relay.http.request import Request
 from relay.http.site import Route, ShortcutRoute
 from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file

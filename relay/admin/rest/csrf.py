@@ -6,7 +6,7 @@ Browsers send no Origin header for images, scripts, links and GET forms, so an o
 from __future__ import annotations
 
 from relay.http import origin
-from relay.http.message import Request
+from relay.http.request import Request
 
 
 def is_cross_origin(request: Request) -> bool:

@@ -6,7 +6,7 @@ as from ``RestApi``, which handles every other request, including all malformed 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.python.failure import Failure
@@ -16,9 +16,10 @@ from relay.admin.auth import ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.messages import published_of
 from relay.admin.rest import problems
-from relay.admin.schema.base import name
+from relay.admin.schema.messages import PlainPublish
 from relay.dialects.payloads import is_json
-from relay.http.message import Request, Response
+from relay.http.message import Response
+from relay.http.request import Request
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
 
@@ -26,15 +27,6 @@ if TYPE_CHECKING:
     from relay.http.site import ShortcutResult
 
 JSON_MEDIA_TYPES: Final = (b"application/json", b"", b"application/x-www-form-urlencoded")
-
-
-class PlainPublish(msgspec.Struct, forbid_unknown_fields=True):
-    """The fields of ``Publish`` that a plain publication has."""
-
-    channel: Annotated[str, name(20, "the channel", required=True)]
-    body: Any
-    idempotency_key: str = ""
-    count: bool = True
 
 
 _decode: Final = msgspec.json.Decoder(PlainPublish).decode

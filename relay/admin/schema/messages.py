@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final
 
-from msgspec import UNSET, Meta, UnsetType, structs
+from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from relay.admin.schema.base import (
     TEXT_LETTERS_MAX,
@@ -60,6 +60,15 @@ class Publish(Content, frozen=True, kw_only=True):
     retained: Annotated[bool, field(23, "retain it as the channel's last value, which new subscribers can get")] = False
     skip_history: Annotated[bool, field(24, "deliver it without adding it to the channel's history")] = False
     count: _Count = True
+
+
+class PlainPublish(Struct, forbid_unknown_fields=True):
+    """The fields of ``Publish`` that a plain publication has. See ``relay.admin.rest.plain_publish``."""
+
+    channel: Annotated[str, name(20, "the channel", required=True)]
+    body: Any
+    idempotency_key: str = ""
+    count: bool = True
 
 
 class Published(Reply, frozen=True, kw_only=True, omit_defaults=True):

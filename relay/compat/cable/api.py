@@ -28,7 +28,8 @@ from relay.compat.cable.protocol.mapping import KIND, NAMES, TO_ALL, guess_codec
 from relay.config import Config, Listener
 from relay.dialects.length_prefixed import parse_integer
 from relay.dialects.registry import CABLE, GRPC
-from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
+from relay.http.message import JSON, NO_STORE, HttpError, Response, RouteLimits
+from relay.http.request import Request
 from relay.http.site import Route, health_route
 from relay.node.admin import AdminService
 from relay.node.auth import redis_user_directory

@@ -10,7 +10,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.grpc.error_details import to_grpc_error
 from relay.admin.rest import problems
 from relay.compat.cable.api import CableApi, CableContext
-from relay.http.message import Request
+from relay.http.request import Request
 from relay.wire.protobuf_fields import FlatMessage, Malformed, encode_flat_message, read_fields
 
 PREFIX: Final = "/pb.CableService/"

@@ -44,7 +44,8 @@ from relay.config._centrifuge_namespace import CentrifugeNamespace
 from relay.config.types import SECONDS_MAX
 from relay.core.channels.history_requests import STALE
 from relay.dialects.payloads import is_json, text_or_raw
-from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
+from relay.http.message import JSON, NO_STORE, HttpError, Response, RouteLimits
+from relay.http.request import Request
 from relay.http.site import Route, ShortcutResult, ShortcutRoute
 from relay.wire import kinds
 from relay.wire.message import Fields, Message

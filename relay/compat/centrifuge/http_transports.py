@@ -19,7 +19,8 @@ from twisted.internet.defer import Deferred
 from relay.compat.centrifuge.protocol import commands, http_streaming, protobuf
 from relay.core.internode.outbound import run_commands
 from relay.errors import RemoteProtocolError
-from relay.http.message import Headers, HttpError, Request, Response
+from relay.http.message import Headers, HttpError, Response
+from relay.http.request import Request
 from relay.http.site import Route
 from relay.protocols.http.streaming import (
     checked_cors_headers,

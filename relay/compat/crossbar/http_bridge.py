@@ -31,7 +31,8 @@ from relay.dialects.wamp.broker import audience_of, history_id_of
 from relay.dialects.wamp.messages import ID_MAX, PublishOptions
 from relay.dialects.wamp.uris import RESERVED_PREFIX, SPELLINGS
 from relay.http import origin
-from relay.http.message import JSON, NO_STORE, Headers, HttpError, Request, Response, RouteLimits
+from relay.http.message import JSON, NO_STORE, Headers, HttpError, Response, RouteLimits
+from relay.http.request import Request
 from relay.http.site import Route
 from relay.wire import kinds
 from relay.wire._call_fields import FROM_WAMP

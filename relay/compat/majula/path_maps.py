@@ -32,8 +32,7 @@ from relay.compat.majula.protocol.packages import Args, require_strings
 from relay.config.addresses import format_host_port
 from relay.config.proxy import Route
 from relay.http.connection import HttpConnection, RequestProcessor
-from relay.http.head import ParsedHead
-from relay.http.message import HttpError
+from relay.http.message import HttpError, ParsedHead
 from relay.nat.proxy import headers, validation
 from relay.nat.proxy.connectors import MAJULA_NODE, TUNNEL, DynamicBackend
 from relay.nat.proxy.frontend import client_of

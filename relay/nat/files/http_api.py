@@ -24,7 +24,8 @@ from urllib.parse import quote
 from relay import errors
 from relay.core.auth.verification import IdentifyToken, Purpose, verify_bearer_token
 from relay.core.identity import Identity
-from relay.http.message import NO_STORE, Handler, Headers, HttpError, Request, Response, RouteLimits
+from relay.http.message import NO_STORE, Handler, Headers, HttpError, Response, RouteLimits
+from relay.http.request import Request
 from relay.http.site import Route
 from relay.http.static_memory import etag_matches
 from relay.nat.files.store import PATH, FileRepository, StoredFile

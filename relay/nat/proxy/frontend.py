@@ -13,8 +13,8 @@ from zope.interface import implementer
 from relay.http.client_address import ClientAddressResolver
 from relay.http.connection import HttpConnection, HttpFactory, RequestProcessor
 from relay.http.exchange import HttpExchange
-from relay.http.head import ParsedHead
-from relay.http.message import HeadCache, HttpError, HttpPeer, Request, Response
+from relay.http.message import HttpError, HttpPeer, ParsedHead, Response
+from relay.http.request import HeadCache, Request
 from relay.http.site import Route
 from relay.nat.proxy import headers
 from relay.nat.proxy.acme import CHALLENGE_PATH, serve_challenge

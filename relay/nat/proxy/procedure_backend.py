@@ -20,8 +20,9 @@ from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
 
 from relay import errors
-from relay.http.connection import HttpFactory, HttpOptions
-from relay.http.message import JSON, TEXT, HttpError, HttpPeer, Request, Response, RouteLimits
+from relay.http.connection import HttpFactory
+from relay.http.message import JSON, TEXT, HttpError, HttpOptions, HttpPeer, Response, RouteLimits
+from relay.http.request import Request
 from relay.http.response_writer import encode_response_head
 from relay.http.site import Route
 from relay.nat.proxy.headers import HOP_BY_HOP

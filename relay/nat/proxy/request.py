@@ -28,8 +28,8 @@ from relay.http.body import RequestBody
 from relay.http.connection import HttpConnection
 from relay.http.exchange import SLOW
 from relay.http.framing import BadFraming, ContentLengthFraming, Framing, LenientChunkedFraming
-from relay.http.head import CHUNKED, ParsedHead
-from relay.http.message import HttpError
+from relay.http.head import CHUNKED
+from relay.http.message import HttpError, ParsedHead
 from relay.http.response_writer import LAST_CHUNK, ResponseWriter, encode_chunk, encode_response_head
 from relay.http.site import render_plain_error
 from relay.nat.proxy import headers

@@ -26,8 +26,9 @@ import msgspec
 
 from relay.core.identity import Identity
 from relay.errors import RelayError
-from relay.http.message import JSON, NO_STORE, Headers, HttpError, Request, Response, RouteLimits
+from relay.http.message import JSON, NO_STORE, Headers, HttpError, Response, RouteLimits
 from relay.http.query import known_parameters
+from relay.http.request import Request
 from relay.http.site import Route
 from relay.protocols.http.event_stream import (
     EVENTS,

@@ -18,10 +18,10 @@ from typing import Any, Final
 
 from relay.dialects.registry import OWN_UPGRADES
 from relay.http import client_address
-from relay.http.connection import HEAD_END, HttpConnection, HttpFactory, HttpOptions, RequestProcessor
+from relay.http.connection import HEAD_END, HttpConnection, HttpFactory, RequestProcessor
 from relay.http.exchange import HttpExchange
-from relay.http.head import ParsedHead
-from relay.http.message import TAKEN_OVER, Headers, HttpError, HttpPeer, Request, Response
+from relay.http.message import TAKEN_OVER, Headers, HttpError, HttpOptions, HttpPeer, ParsedHead, Response
+from relay.http.request import Request
 from relay.http.site import NOT_FOUND_ROUTE, Route, RouteFinder, rejecting_route
 from relay.protocols.disabled_protocols import report_stripped_upgrade, report_upgrade
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, switch_protocol

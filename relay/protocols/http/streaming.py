@@ -23,7 +23,8 @@ from twisted.python.failure import Failure
 from relay.core.sessions.send_buffer import CONTROL
 from relay.dialects.registry import DialectSpec
 from relay.http import origin
-from relay.http.message import TAKEN_OVER, Headers, HttpError, Request, Response
+from relay.http.message import TAKEN_OVER, Headers, HttpError, Response
+from relay.http.request import Request
 from relay.http.response_writer import encode_response_head
 from relay.protocols.dialect_output import StreamOutput
 from relay.protocols.disabled_protocols import report_stripped_upgrade

@@ -36,7 +36,8 @@ from relay.compat.majula.protocol.client import MajulaClientProtocol
 from relay.compat.majula.protocol.login import check_id
 from relay.compat.majula.protocol.packages import Args, require_strings
 from relay.compat.majula.protocol.sse import MajulaSseProtocol
-from relay.http.message import Headers, HttpError, Request, Response, RouteLimits
+from relay.http.message import Headers, HttpError, Response, RouteLimits
+from relay.http.request import Request
 from relay.http.response_writer import encode_response_head
 from relay.http.site import Route
 from relay.protocols.http.streaming import (

@@ -41,7 +41,8 @@ from relay.core.auth.dynamic import authorizer_for, decides_about_guests, is_unr
 from relay.core.authorization import explicit_patterns, is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
+from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Response
+from relay.http.request import Request
 from relay.protocols.http.streaming import checked_cors_headers, pending_connection_of
 
 ANONYMOUS: Final = b"anonymous"

@@ -22,7 +22,7 @@ from relay.protocols.listener_context import ListenerContext
 if TYPE_CHECKING:
     from relay.compat.majula.service import MajulaService
     from relay.http.connection import HttpConnection, RequestProcessor
-    from relay.http.head import ParsedHead
+    from relay.http.message import ParsedHead
     from relay.keys.raft_elections import RaftElections
 
 

@@ -24,7 +24,8 @@ from relay.compat.majula.http.auth import (
 )
 from relay.compat.majula.protocol.signaling import NAME, Signaling, to_datetime
 from relay.config.majula import MajulaSignaling
-from relay.http.message import Headers, Request, Response
+from relay.http.message import Headers, Response
+from relay.http.request import Request
 from relay.http.site import Route
 from relay.protocols.http.streaming import pending_connection_of, upgrade_to_websocket
 from relay.util.bounded_table import BoundedTable

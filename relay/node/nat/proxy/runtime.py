@@ -18,8 +18,8 @@ from relay.config.addresses import format_host_port
 from relay.config.proxy import Table
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import PROXY
-from relay.http.connection import HttpConnection, HttpOptions
-from relay.http.message import HttpPeer
+from relay.http.connection import HttpConnection
+from relay.http.message import HttpOptions, HttpPeer
 from relay.nat.proxy import validation
 from relay.nat.proxy.acme import AcmeRunner
 from relay.nat.proxy.connectors import PROCEDURE, UNIX, Connector, SocketConnector

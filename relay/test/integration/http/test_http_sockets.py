@@ -15,7 +15,8 @@ from twisted.protocols.policies import WrappingFactory
 from twisted.trial.unittest import TestCase
 
 from relay.http.connection import HttpFactory
-from relay.http.message import Request, Response, RouteLimits
+from relay.http.message import Response, RouteLimits
+from relay.http.request import Request
 from relay.http.site import Route, Site
 from relay.test.support.polling import until_twisted
 from relay.util.timer_wheel import TimerWheel

@@ -20,7 +20,8 @@ from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.http.message import HttpPeer, Request
+from relay.http.message import HttpPeer
+from relay.http.request import Request
 from relay.http2 import connection as connections
 from relay.http2 import status
 from relay.http2.call import GrpcCall

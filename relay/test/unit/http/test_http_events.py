@@ -7,7 +7,8 @@ from collections.abc import AsyncGenerator
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.http.message import Request, Response
+from relay.http.message import Response
+from relay.http.request import Request
 from relay.http.site import Route
 from relay.http.sse import HEARTBEAT, ServerSentEvent, encode, events
 from relay.http.static_memory import file

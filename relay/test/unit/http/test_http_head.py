@@ -6,8 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.http.head import CHUNKED, ParsedHead, read
-from relay.http.message import HttpError
+from relay.http.head import CHUNKED, read
+from relay.http.message import HttpError, ParsedHead
 
 HOST = b"Host: relay.example\r\n"
 

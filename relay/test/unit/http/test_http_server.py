@@ -17,7 +17,8 @@ from zope.interface.verify import verifyObject
 from relay.http.body import HELD_BYTES_MAX, RequestBody
 from relay.http.connection import LINGER_BYTES_MAX, HttpConnection
 from relay.http.exchange import HttpExchange
-from relay.http.message import HttpError, Request, Response, RouteLimits
+from relay.http.message import HttpError, Response, RouteLimits
+from relay.http.request import Request
 from relay.http.response_writer import BYTES_PER_ITERATION_MAX, PIECE_BYTES_MAX
 from relay.http.site import Route
 from relay.test.support.fixtures.http import DeferredHandler, HttpConversation, mirror, parse_responses, responding_with

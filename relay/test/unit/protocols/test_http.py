@@ -7,7 +7,8 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Http, Timing
-from relay.http.message import Request, Response
+from relay.http.message import Response
+from relay.http.request import Request
 from relay.http.site import Route, Site
 from relay.protocols.http.server import error_response
 from relay.test.support.fakes import WireTransport
