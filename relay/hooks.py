@@ -16,7 +16,7 @@ seconds if the plugin has that attribute.
 
 A plugin can set ``message_names`` to a list of patterns. Its ``before_message``, ``before_publish`` and
 ``after_message`` hooks then run only for publications, pushes and calls whose names match one of the patterns. The
-remaining messages need no call to this plugin, so relay's C code (the fast path) can still route them.
+remaining messages need no call to this plugin, so the router can still handle them in runs.
 
 The application's hooks do not run for in-process sessions, so that a plugin's own client does not trigger them.
 
@@ -95,8 +95,6 @@ class Hooks:
         shares_contexts: Whether one message can reach the application's code more than once. The router then gives each
             message a ``MessageContext``.
     """
-
-    __slots__ = ("__dict__", "__weakref__", *MESSAGE_HOOKS)  # the fast path reads these slots
 
     def __init__(
         self,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable, Hashable, Iterable
-from functools import partial
 from inspect import isasyncgenfunction
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final
@@ -284,52 +283,6 @@ class Application:
         except HANDLER_EXCEPTIONS as error:
             raise self._error_for_caller(method, error, context)  # noqa: B904 - an error must not be its own cause
 
-    def build_fast_handler(self, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
-        """Build a fast-path function that calls ``method`` with just a body and a codec.
-
-        The method must not take a ``Context``. See ``IDirectProvider.direct``.
-        """
-        # Bound once, to save attribute lookups on every call.
-        label = method.label
-        function = method.function
-        decode_and_call = method.arguments.call
-        takes_raw_body = method.arguments.bare
-        limit = method.limit
-        host = self.host
-        new_context = method.entry.base_context.copy  # Neither hooks nor traces apply on the fast path.
-        calls = self.calls
-        timer = self._timer
-        ticks = timer.fast_clock
-        seconds = timer.seconds
-        slow_s = timer.slow_s
-
-        def direct(body: bytes, codec: int) -> object:
-            if self._stopping or limit.is_full or host.uses_sentry:
-                return partial(self._pull_body, method, body, codec)
-            started_at = ticks()
-            calls[label] += 1
-            context = new_context()
-            try:
-                if takes_raw_body:
-                    result = context.run(function, body)
-                else:
-                    result = context.run(decode_and_call, function, body, codec, None)
-            except HANDLER_EXCEPTIONS as error:
-                timer.record_duration(label, ticks() - started_at)
-                return partial(_fail, self._report_and_convert(method, error, context))
-
-            elapsed_s = ticks() - started_at
-            # Fast path. CallTimer.record_duration is inlined here because the extra call costs 60 ns.
-            if type(result) is bytes and len(result) <= bytes_max and elapsed_s < slow_s:
-                seconds[label] += elapsed_s
-                return result
-            return partial(self._reply_when_ready, method, result, codec, context, timer.fast_clock() - elapsed_s)
-
-        return direct
-
-    def _pull_body(self, method: Method, body: bytes, codec: int, session: Session, answer: IResponder) -> None:
-        self.pull(method, session, Message(kinds.PULL, method.label, body, codec), answer)
-
     def _new_context(self, method: Method, session: Session) -> contextvars.Context:
         """Return the context for a handler, with the variables that hooks have set for its message."""
         message = None if self.host.message is None else self.host.message_of(session)
@@ -371,35 +324,15 @@ class Application:
         self, method: Method, session: Session, message: Message, answer: IResponder, context: contextvars.Context
     ) -> None:
         timer = self._timer
+        codec = message.codec
         started_at = timer.fast_clock()
         try:
             ctx = self._begin_call(method, session, message)
             from_wamp = message.fields is not None and FROM_WAMP in message.fields
-            result = context.run(method.arguments.call, method.function, message.body, message.codec, ctx, from_wamp)
-            # Fast path: the result is ready and needs no encoding.
-            if type(result) is bytes:
+            result = context.run(method.arguments.call, method.function, message.body, codec, ctx, from_wamp)
+            if type(result) is bytes:  # Fast path: the result is ready and needs no encoding.
                 answer.reply(result, kinds.RAW)
-                timer.record_duration(method.label, timer.fast_clock() - started_at)
                 return
-        except HANDLER_EXCEPTIONS as error:
-            timer.record_duration(method.label, timer.fast_clock() - started_at)
-            answer.fail(self._report_and_convert(method, error, context))
-            return
-        self._reply_when_ready(method, result, message.codec, context, started_at, session, answer)
-
-    def _reply_when_ready(
-        self,
-        method: Method,
-        result: Any,
-        codec: int,
-        context: contextvars.Context,
-        started_at: float,
-        session: Session,
-        answer: IResponder,
-    ) -> None:
-        """Reply with ``result``, waiting for it first if it is asynchronous."""
-        timer = self._timer
-        try:
             if method.stream:
                 generator = result
                 replies = stream_replies(generator, session, answer, codec, self.clock, method.send_reply)
@@ -553,7 +486,3 @@ def _name_of(plugin: object) -> str:
 def _must_wait(gate: StartGate, session: Session) -> bool:
     # An in-process client may be calling from the ``start`` of this plugin, or of one that starts before it.
     return not gate.is_open and not session.is_in_process
-
-
-def _fail(error: RelayError, session: Session, answer: IResponder) -> None:
-    answer.fail(error)

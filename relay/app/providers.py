@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from zope.interface import implementer
@@ -14,7 +14,7 @@ from relay.app.results import choose_sender
 from relay.app.routing import RouteSpec
 from relay.app.type_checks import parameter_warnings, result_warnings
 from relay.errors import NoProvider
-from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
+from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.typed.pydantic_bodies import is_model_class
@@ -82,7 +82,7 @@ class Method:
         return [f"{self.where}: {gap}" for gap in gaps + result_gaps(self.result_type)]
 
 
-@implementer(IDirectProvider)
+@implementer(ILocalProvider)
 class Route:
     """The handlers for one name: a method for calls and one for pushes. Either may be missing."""
 
@@ -100,23 +100,6 @@ class Route:
             answer.fail(NoProvider(f"{self._name} answers no calls", temporary=False))
         else:
             self._application.pull(method, session, message, answer)
-
-    def direct(self, bytes_max: int) -> Callable[[bytes, int], object] | None:
-        method = self.puller
-        if method is None or method.takes_context:
-            return None
-        handler = self._application.build_fast_handler(method, bytes_max)
-        gate = method.start_gate
-        if gate is None or gate.is_open:
-            return handler
-
-        def handle_once_started(body: bytes, codec: int) -> object:
-            if gate.is_open:
-                return handler(body, codec)
-            message = Message(kinds.PULL, self._name, body, codec)
-            return lambda session, answer: self.pull(session, message, answer)
-
-        return handle_once_started
 
     def push(self, session: Session, message: Message) -> None:
         method = self.pusher or self._application.unknown_method(self._name, "pusher")

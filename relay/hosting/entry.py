@@ -58,8 +58,7 @@ class Entry:
         is_short_lived: Whether it may be dropped while the node runs, as any entry with a ``context`` may.
 
     Attributes:
-        base_context: The variables with which each call starts. Unless it is short-lived, a copy of it is all that
-            a call needs, outside a trace and without Sentry.
+        base_context: The variables with which each call starts.
     """
 
     def __init__(

@@ -106,21 +106,6 @@ class ILocalProvider(Interface):
         """Handle a one-way message. Raises ``RelayError`` to reject it."""
 
 
-class IDirectProvider(ILocalProvider):
-    """A local provider that the fast path (relay's C extension) can call with just the message body."""
-
-    def direct(bytes_max: int) -> Callable[[bytes, int], object] | None:
-        """Return a faster alternative to ``pull``, or None if there is none.
-
-        The returned function handles only simple calls: those without flags, and without optional fields except for a
-        deadline. It takes the body and the codec, and never raises. It returns one of two things:
-
-        - The raw reply, of at most ``bytes_max`` bytes.
-        - A function that finishes the call as ``pull`` would. The caller must invoke it immediately, with the session
-          and an ``IResponder``.
-        """
-
-
 class IDirectory(Interface):
     """Receives notifications when this node's subscriptions, users or providers change.
 

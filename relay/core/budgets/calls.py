@@ -1,6 +1,6 @@
 """Limits the number and the size of one user's unanswered calls.
 
-A call can end in many places, some of them in C. None of them reports to the budget, which would slow down every call.
+A call can end in many places. None of them reports to the budget, which would slow down every call.
 Instead, a call counts until it is found to be missing from its session's ``outgoing_calls``.
 """
 

@@ -44,7 +44,7 @@ class Application:
             def call(self, ctx: Context, value: argument_type) -> result_type:
                 return run(ctx.user, value)
 
-            def fast_call(self, value: argument_type) -> result_type:
+            def call_without_context(self, value: argument_type) -> result_type:
                 return run(None, value)
 
             @push

@@ -23,14 +23,13 @@ from relay.node.core import CoreService
 from relay.rooms import Room, backend_method
 from relay.test.support.fixtures.in_process import InProcessCase, ThreadedLoopClock
 from relay.util.coroutines import drop_driving_frames
-from relay.wire import kinds
 
 PLAIN, TWISTED, ASYNCIO = "plain", "twisted", "asyncio"
 TRACE_ID = "0af7651916cd43dd8448eb211c80319c"
 TRACED = {"traceparent": f"00-{TRACE_ID}-b7ad6b7169203331-01"}
 PAUSE_S = 0.02
 
-HANDLERS = ("call", "fast call", "push", "unknown", "stream")
+HANDLERS = ("call", "push", "unknown", "stream")
 MESSAGE_HOOKS = ("before_message", "before_publish", "before_read", "after_message")
 SESSION_HOOKS = ("accept", "authenticate", "session_started", "session_lost", "session_resumed", "session_ended")
 PLUGIN_METHODS = ("tick", "start", "stop", "changed", "singleton")
@@ -133,9 +132,6 @@ def create_handlers(script):
             def call(self, ctx: Context):
                 return script.perform("call")
 
-            def fast_call(self):
-                return script.perform("fast call")
-
             @push
             def push(self):
                 return script.perform("push")
@@ -150,9 +146,6 @@ def create_handlers(script):
     class SlowHandlers:
         async def call(self, ctx: Context):
             await script.perform_slowly("call")
-
-        async def fast_call(self):
-            await script.perform_slowly("fast call")
 
         @push
         async def push(self):
@@ -279,17 +272,6 @@ class PooledClock(ThreadedLoopClock):
         return self._pool
 
 
-class Responder:
-    done = False
-    on_cancel = None
-
-    def reply(self, body, codec, more=False, fields=None):
-        self.done = not more
-
-    def fail(self, error):
-        self.done = True
-
-
 class EntryPointCase(InProcessCase):
     """Subclasses set ``style``. ``invoke`` makes the node call one entry point."""
 
@@ -413,11 +395,6 @@ class EntryPointCase(InProcessCase):
 
     def _trigger_call(self):
         return self.outside.call("call", **TRACED)
-
-    def _trigger_fast_call(self):
-        # The C fast path needs real sockets, so this does what it would do.
-        handler = self.core.application.providers()["fast_call"].direct(1000)
-        handler(b"", kinds.RAW)(self.session_of(self.outside), Responder())
 
     def _trigger_push(self):
         return self.outside.push("push", **TRACED)

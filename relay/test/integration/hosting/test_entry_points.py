@@ -81,8 +81,8 @@ MODULES_WITH_ENTRIES = {
 }
 
 TRACED = {*entry_points.HANDLERS, *entry_points.MESSAGE_HOOKS, "provider", "job", "subscription", "on_push"}
-TRACED -= {"fast call", "before_read"}
-"""The entry points that handle a message with a ``traceparent``. Neither WAMP nor the fast path carries one."""
+TRACED -= {"before_read"}
+"""The entry points that handle a message with a ``traceparent``. WAMP carries none."""
 
 
 class CompletenessTests(SynchronousTestCase):

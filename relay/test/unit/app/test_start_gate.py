@@ -6,7 +6,6 @@ from relay.app import use_asyncio
 from relay.errors import AuthUnavailable, Unavailable
 from relay.hosting.start_gate import HOLD_S_MAX
 from relay.node.auth import AuthService
-from relay.node.core import CoreService
 from relay.test.support.fakes_app import FakePeer
 from relay.test.support.fixtures.in_process import InProcessCase, ThreadedLoopClock
 from relay.wire.handshake import Hello
@@ -74,13 +73,6 @@ class StartGateTests(InProcessCase):
         self.finish_start()
         self.assertEqual(self.shop.events, ["started", "first", "second", "third"])
         self.assertEqual(self.wait(first).value, "first")
-
-    def test_fast_path_waits(self):
-        self.start_shop()
-        route = self.service.parts[CoreService].application.providers()["stock.note"]
-        route.direct(100)(b"early", 0)
-        self.finish_start()
-        self.assertEqual(self.shop.events, ["started"])
 
     def test_call_times_out_without_running(self):
         self.start_shop()

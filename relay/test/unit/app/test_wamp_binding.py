@@ -14,7 +14,7 @@ from relay.app import Application, Context
 from relay.config import Handlers
 from relay.dialects.wamp.payload import to_json_value
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fakes_app import FakeNode, FakeResponder, FakeSession
+from relay.test.support.fakes_app import FakeNode
 from relay.test.support.fixtures.app import Point
 from relay.test.support.fixtures.wamp import ERROR, WampNode
 from relay.test.support.samples.wamp_codes import CALL, RESULT
@@ -189,12 +189,10 @@ class BindingTests(SynchronousTestCase):
         self.assertEqual(reply.get(kinds.ERROR_NAME), "bad_body")
 
     def test_relay_client_with_the_wamp_codec_can_name_the_parameter(self):
-        """The C fast path calls handlers through this function."""
-        handler = self.node.core.hub.local_providers["greeter.typed"].direct(1000)
-        finish = handler(b'{"args":[],"kwargs":{"name":"Ann"}}', kinds.WAMP)
-        answer = FakeResponder()
-        finish(FakeSession(), answer)
-        self.assertEqual(answer.replies, [(b'["Ann"]', kinds.JSON, False)])
+        client = self.node.core.connect()
+        body = b'{"args":[],"kwargs":{"name":"Ann"}}'
+        reply = client.reply_to(client.send(kinds.PULL, "greeter.typed", body, codec=kinds.WAMP))
+        self.assertEqual((reply.body, reply.codec), (b'["Ann"]', kinds.JSON))
 
 
 class ClusterTests(SynchronousTestCase):

@@ -14,11 +14,9 @@ from relay import errors
 from relay.node.core import CoreService
 from relay.test.support import entry_points
 from relay.test.support.annotated_entry_points import ApiCaller, Application, NativeCaller, WampCaller
-from relay.test.support.fakes_app import FakeResponder
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.fixtures.token import SECRET
-from relay.wire import kinds, rooms
-from relay.wire.bodies import decode_body, encode_body
+from relay.wire import rooms
 
 JSON = ((NativeCaller, "json"),)
 OBJECTS = (*JSON, (NativeCaller, "msgpack"))
@@ -30,7 +28,7 @@ ARGUMENT, RESULT, USER = "argument", "result", "user"
 
 TABLE = {
     "call": (NATIVE + WAMP + API, {ARGUMENT, RESULT, USER}),
-    "fast call": (NATIVE, {ARGUMENT, RESULT}),  # A handler with a context never takes the fast path.
+    "call without context": (NATIVE, {ARGUMENT, RESULT}),
     "push": (NATIVE, {ARGUMENT, USER}),
     "unknown": (NATIVE + WAMP + API, {ARGUMENT, RESULT, USER}),
     "stream": (NATIVE + WAMP, {ARGUMENT, RESULT, USER}),
@@ -94,7 +92,7 @@ def token_for(user, **claims):
 class CompletenessTests(SynchronousTestCase):
     def test_each_entry_point_is_in_the_table_or_exempt(self):
         exempt = [name for names in EXEMPT.values() for name in names.split()]
-        self.assertCountEqual([*TABLE, *exempt], [*entry_points.ENTRY_POINTS, "state"])
+        self.assertCountEqual([*TABLE, *exempt], [*entry_points.ENTRY_POINTS, "state", "call without context"])
 
 
 class TableCase(InProcessCase):
@@ -139,15 +137,8 @@ class TableCase(InProcessCase):
     def _invoke_call(self, value):
         return self.caller.call("call", value)
 
-    def _invoke_fast_call(self, value):
-        # The C fast path needs real sockets, so this does what it would do.
-        handler = self.service.parts[CoreService].application.providers()["fast_call"].direct(1000)
-        codec = kinds.CODEC_NUMBERS[self.codec]
-        answer = FakeResponder()
-        handler(encode_body(value, codec), codec)(self.session_of(self.caller.client), answer)
-        if answer.error:
-            raise answer.error
-        return decode_body(*answer.replies[0][:2])
+    def _invoke_call_without_context(self, value):
+        return self.caller.call("call_without_context", value)
 
     def _invoke_push(self, value):
         self.caller.push("push", value)
