@@ -23,6 +23,7 @@ Modules:
     decorators   ``@call``, ``@push``, ``@route``, ``@alias`` and ``@unknown``
     routing      maps the methods of a handler object to route names
     arguments    decodes a body into a method's arguments, and encodes its result
+    parameters   inspects a method's parameters
     unknown_arguments
                  reports the keys of a body that a key-value procedure does not take
     results      chooses how a handler's results are sent

@@ -27,12 +27,22 @@ from __future__ import annotations
 import inspect
 import sys
 import typing
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import msgspec
 
+from relay.app.parameters import (
+    DefaultFactory,
+    WampBody,
+    define_body_struct,
+    find_message_class,
+    inspect_parameters,
+    is_first_positional,
+    is_model_without_field,
+    may_take,
+)
 from relay.app.type_checks import decode_argument_part, require_supported
 from relay.app.unknown_arguments import create_strict_decoder
 from relay.dialects.wamp import payload
@@ -43,10 +53,9 @@ from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgp
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys
 from relay.wire.message import Message
 from relay.wire.typed import protobuf_bodies
-from relay.wire.typed.pydantic_bodies import Validator, find_validator, is_field_info, is_model_class
-from relay.wire.typed.results.shapes import AliasShape, AnnotatedShape, LeafShape, Shape, UnionShape, shape_of
+from relay.wire.typed.pydantic_bodies import Validator, find_validator
+from relay.wire.typed.results.shapes import shape_of
 from relay.wire.typed.skipped_serializers import check_dataclasses
-from relay.wire.typed.type_hints import members_of
 
 CONTEXT_NAMES: Final = ("ctx", "context")
 """An unannotated parameter with one of these names receives the context."""
@@ -55,19 +64,6 @@ _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError
 _BYTES_TYPES: Final = (bytes, bytearray, memoryview)
 _TEXT_TYPES: Final = (str, bytes)
 _EMPTY_VALUE_TYPES: Final[dict[int, tuple[type, ...]]] = {kinds.TEXT: _TEXT_TYPES, kinds.RAW: _BYTES_TYPES}
-
-
-class _WampBody(msgspec.Struct):
-    """The body of a call from a WAMP client."""
-
-    args: list[msgspec.Raw] = []
-    kwargs: dict[str, msgspec.Raw] = {}
-
-
-class _DefaultFactory(msgspec.Struct):
-    """The default of a parameter that is declared with ``pydantic.Field``."""
-
-    create: Callable[[], Any]
 
 
 class ArgumentDecoder:
@@ -118,7 +114,7 @@ class ArgumentDecoder:
         self._default: Any = inspect.Parameter.empty
 
         body_parameters: list[inspect.Parameter] = []
-        for parameter in _inspect_parameters(function, where):
+        for parameter in inspect_parameters(function, where):
             type_ = parameter.annotation
             if type_ is context_type or (type_ is Any and parameter.name in CONTEXT_NAMES):
                 self.context = parameter.name
@@ -137,18 +133,18 @@ class ArgumentDecoder:
             self._default = parameter.default
         elif body_parameters:
             self._has_several_parameters = True
-            self._type = _define_body_struct(body_parameters, validators)
+            self._type = define_body_struct(body_parameters, validators)
 
-        self._keeps_empty_text = keeps_empty_text and _takes(shape_of(self._type), _TEXT_TYPES)
-        self._message_class = _find_message_class(self._type)
+        self._keeps_empty_text = keeps_empty_text and may_take(shape_of(self._type), _TEXT_TYPES)
+        self._message_class = find_message_class(self._type)
         lone_validator = validators.get(self._body_parameter)
         # ``data: bytes = Field(...)`` takes any body unchanged, although ``Field`` has been merged into its type.
         hints = typing.get_type_hints(function, include_extras=True) if lone_validator is not None else {}
         self._validates_raw_body = hints.get(self._body_parameter) is bytes
-        self._takes_own_name = self._type is Any or _is_model_without_field(self._type, self._body_parameter)
+        self._takes_own_name = self._type is Any or is_model_without_field(self._type, self._body_parameter)
 
         # These select the fast paths in ``call``: a single positional parameter, and one that also needs no decoding.
-        self._positional_only = bool(self._body_parameter) and not self.context and _is_first_positional(function)
+        self._positional_only = bool(self._body_parameter) and not self.context and is_first_positional(function)
         self.bare = self._positional_only and self._type is bytes and self._default is inspect.Parameter.empty
 
         self._decode_json: Callable[[bytes], Any] = partial(msgspec.json.decode, type=self._type)
@@ -222,7 +218,7 @@ class ArgumentDecoder:
 
     def _decode_single_argument(self, body: bytes, codec: int) -> Any:
         if not body and self._default is not inspect.Parameter.empty and not self._is_empty_a_value(codec):
-            return self._default.create() if type(self._default) is _DefaultFactory else self._default
+            return self._default.create() if type(self._default) is DefaultFactory else self._default
         if self._type is bytes:
             return body
         if self._validates_raw_body:
@@ -245,7 +241,7 @@ class ArgumentDecoder:
             try:
                 return self._decode(b"", codec)
             except BadBody:
-                if codec not in _EMPTY_VALUE_TYPES or not _takes(shape_of(self._type), _EMPTY_VALUE_TYPES[codec]):
+                if codec not in _EMPTY_VALUE_TYPES or not may_take(shape_of(self._type), _EMPTY_VALUE_TYPES[codec]):
                     raise
         return decode_body(b"", codec, self._message_class if codec == kinds.PROTOBUF else self._type)
 
@@ -255,7 +251,7 @@ class ArgumentDecoder:
         If the handler has several parameters, args and kwargs are merged into one object. If it has only one, that
         parameter receives whichever of the two is non-empty. If both are non-empty, it receives the whole body.
         """
-        call = msgspec.json.decode(body, type=_WampBody)
+        call = msgspec.json.decode(body, type=WampBody)
         if self._has_several_parameters:
             names = self._type.__struct_fields__
             if len(call.args) > len(names):
@@ -360,7 +356,7 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
         return encode_json(value), kinds.JSON
     if codec == kinds.MSGPACK:
         return encode_msgpack_reply(value), kinds.MSGPACK
-    if isinstance(value, str):
+    if issubclass(value.__class__, str):
         return value.encode(), kinds.TEXT
     # Looking for a Protobuf message only after a failure saves other results 0.1 us.
     try:
@@ -370,59 +366,6 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
     if codec != kinds.WAMP and protobuf_bodies.is_message(value):
         return value.SerializeToString(), kinds.PROTOBUF
     return encode_json(value), kinds.JSON
-
-
-def _takes(shape: Shape, classes: tuple[type, ...]) -> bool:
-    """Return whether a parameter may take a value of one of ``classes``.
-
-    Some protocols mark a missing body as text, so a parameter such as ``count: int = 5`` must keep its default.
-    """
-    if isinstance(shape, AliasShape | AnnotatedShape):
-        return _takes(shape.inner, classes)
-    if isinstance(shape, UnionShape):
-        return any(_takes(member, classes) for member in shape.members)
-    if isinstance(shape, LeafShape):
-        # pydantic's own classes, such as ``SecretStr``, are read from texts.
-        return issubclass(shape.cls, classes) or shape.cls is object or (str in classes and shape.validator is not None)
-    return shape.annotation is Any
-
-
-def _find_message_class(annotation: Any) -> type | None:
-    """Return the Protobuf class of a parameter annotated as ``Class`` or ``Class | None``, if it has one."""
-    return next(filter(protobuf_bodies.is_message_class, members_of(annotation)), None)
-
-
-def _inspect_parameters(function: Callable[..., Any], qualified_name: str) -> list[inspect.Parameter]:
-    """Return the parameters with their annotations resolved. An unannotated one has the type ``Any``."""
-    try:
-        hints = typing.get_type_hints(function, include_extras=True)
-    except (NameError, TypeError) as error:
-        raise ConfigError(f"{qualified_name}: its type annotations cannot be resolved: {error}") from None
-
-    parameters = []
-    for parameter in inspect.signature(function).parameters.values():
-        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-            raise ConfigError(f"{qualified_name}: the parameter {parameter} cannot be a key of the body")
-        resolved = parameter.replace(annotation=hints.get(parameter.name, Any))
-        parameters.append(_apply_field_info(resolved) if is_field_info(resolved.default) else resolved)
-    return parameters
-
-
-def _apply_field_info(parameter: inspect.Parameter) -> inspect.Parameter:
-    """Convert ``count: int = Field(1, gt=0)`` to a constrained annotation and a default."""
-    from pydantic import Field
-
-    info = parameter.default
-    described = Field(description=info.description, examples=info.examples, discriminator=info.discriminator)
-    annotation = Annotated[parameter.annotation, described, *info.metadata]  # type: ignore[name-defined]
-    default = _DefaultFactory(partial(info.get_default, call_default_factory=True))
-    return parameter.replace(annotation=annotation, default=parameter.empty if info.is_required() else default)
-
-
-def _is_model_without_field(annotation: Any, name: str) -> bool:
-    """Return whether ``annotation`` is a pydantic model, or an optional one, that has no field called ``name``."""
-    models = list(filter(is_model_class, members_of(annotation)))
-    return bool(models) and not any(name in model.model_fields for model in models)
 
 
 def _validate_fields(
@@ -438,30 +381,3 @@ def _validate_fields(
         if type(value) is msgspec.Raw:  # Otherwise it is the default.
             setattr(decoded, name, validate(validator, bytes(value), name))
     return decoded
-
-
-def _is_first_positional(function: Callable[..., Any]) -> bool:
-    """Return whether the first parameter can be passed by position."""
-    first = next(iter(inspect.signature(function).parameters.values()))
-    return first.kind is first.POSITIONAL_OR_KEYWORD
-
-
-def _define_body_struct(parameters: list[inspect.Parameter], undecoded: Container[str]) -> type[msgspec.Struct]:
-    fields: list[tuple[str, Any] | tuple[str, Any, Any]] = []
-    for parameter in parameters:
-        type_ = msgspec.Raw if parameter.name in undecoded else parameter.annotation
-        default = parameter.default
-        if default is inspect.Parameter.empty:
-            fields.append((parameter.name, type_))
-        else:
-            factory = default.create if type(default) is _DefaultFactory else _constant_factory(default)
-            fields.append((parameter.name, type_, msgspec.field(default_factory=factory)))
-    return msgspec.defstruct("Body", fields, kw_only=True)
-
-
-def _constant_factory(value: Any) -> Callable[[], Any]:
-    """Return a factory that always returns the same default value.
-
-    msgspec rejects mutable defaults, so they have to be wrapped. All calls share the value, as with any Python default.
-    """
-    return lambda: value

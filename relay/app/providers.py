@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from zope.interface import implementer
+from zope.interface import classImplements
 
 from relay.app.arguments import ArgumentDecoder
 from relay.app.context import Context
@@ -82,7 +82,6 @@ class Method:
         return [f"{self.where}: {gap}" for gap in gaps + result_gaps(self.result_type)]
 
 
-@implementer(ILocalProvider)
 class Route:
     """The handlers for one name: a method for calls and one for pushes. Either may be missing."""
 
@@ -108,7 +107,9 @@ class Route:
         self._application.push(method, session, message)
 
 
-@implementer(ILocalProvider)
+classImplements(Route, ILocalProvider)
+
+
 class UnknownRoutes:
     """Dispatches names that have no provider to the ``@unknown`` handlers."""
 
@@ -131,3 +132,6 @@ class UnknownRoutes:
         if method is None:
             raise NoProvider(f"there is no procedure {name}")
         self._application.push(method, session, message)
+
+
+classImplements(UnknownRoutes, ILocalProvider)

@@ -13,6 +13,7 @@ Calling:
     host               the state that all entries share: the base context, and the running invocations
     entry              calls one piece of the application's code, and reports its failures
     plugin_hook        calls a hook through its entry, and converts its outcome for the router
+    awaiting           the coroutines through which an entry waits
     invocation         one call that is waiting, or has threads
     contexts           the context variables that relay itself sets, and the context that a message's hooks share
     sentry_scopes      gives each invocation its own copy of Sentry's scopes

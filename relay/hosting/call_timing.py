@@ -20,7 +20,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
 
-import attrs
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
@@ -28,16 +27,16 @@ from relay.util.log_throttle import LogThrottle
 
 WATCH_S_MIN: Final = 0.01
 
-log = Logger()
+log = Logger(__name__)
 
 
-@attrs.define(eq=False, slots=True)
 class TimedCall:
     """A suspended call. ``blocked_s`` is the time for which it ran before it first suspended."""
 
-    label: str
-    started_at: float
-    blocked_s: float
+    def __init__(self, label: str, started_at: float, blocked_s: float) -> None:
+        self.label = label
+        self.started_at = started_at
+        self.blocked_s = blocked_s
 
 
 class CallTimer:

@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 
 from relay.errors import RelayError
 from relay.hosting.asyncio_choice import is_asyncio_misuse
+from relay.hosting.awaiting import call_and_wait, wait_for
 from relay.hosting.contexts import CURRENT_TRACE, CURRENT_WORK
 from relay.hosting.error_log import ErrorKind
 from relay.hosting.error_records import without_forwarding
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 ASYNCIO_ADVICE: Final = "; to await asyncio code, decorate the plugin's class with @relay.app.use_asyncio"
 
-_log = Logger()
+_log = Logger(__name__)
 
 
 def is_answer(error: BaseException) -> bool:
@@ -92,7 +93,7 @@ class Entry:
         # Marking the base context saves a step in each call, but is a reference cycle. An entry with a context of its
         # own may be short-lived, and must not keep its creator's variables alive until the next full collection.
         self._is_base_marked = context is None and not is_short_lived
-        self.base_context = host.follow_base_context(self) if context is None else context
+        self.base_context = host.follow_base_context() if context is None else context
         self.base_context.run(CURRENT_WORK.set, self if self._is_base_marked else None)
         self.base_context.run(CURRENT_TRACE.set, "")
         # The tags that ``start`` gives to Sentry are meant for the whole program.
@@ -158,7 +159,7 @@ class Entry:
         invocation = context.run(current_invocation)
         assert invocation is not None
         try:
-            result = self.invoke(_call_and_wait, function, args, context=context, secrets=secrets)
+            result = self.invoke(call_and_wait, function, args, context=context, secrets=secrets)
         except BaseException:  # noqa: BLE001 - it has been reported, and goes to the caller
             invocation.errback()
         else:
@@ -166,28 +167,13 @@ class Entry:
                 invocation.callback(result)
         return invocation
 
-    async def run_inline(self, function: Callable[..., Awaitable[Any]], *args: Any, context: Context) -> None:
-        """Call ``function`` as a part of the awaiting coroutine or task, and discard its outcome.
-
-        A loop that handles a backlog uses this, since a task for each item would take two iterations of the event loop.
-        """
-        coroutine = _call_and_wait(function, args)
-        try:
-            awaited = context.run(coroutine.send, None)
-        except StopIteration:
-            return
-        except BaseException as error:  # noqa: BLE001 - it ends only this call
-            self.report_if_unexpected(error, context)
-            return
-        await self._invocation_in(context).continue_inline(coroutine, awaited, context)
-
     def begin(self, awaitable: Awaitable[Any], context: Context, secrets: tuple[str, ...] = ()) -> Any:
         """Start waiting for what a function has returned. Return the result, or an ``Invocation``.
 
         This is the second half of ``invoke``, for a caller that has inlined the first. That caller must report an
         exception that is raised here.
         """
-        coroutine = awaitable if isinstance(awaitable, CoroutineType) else _wait_for(awaitable)
+        coroutine = awaitable if isinstance(awaitable, CoroutineType) else wait_for(awaitable)
         if self.loop is not None and (coroutine is awaitable or isinstance(awaitable, asyncio.Future)):
             invocation = self._invocation_in(context, secrets)
             invocation.start_task(self.loop, coroutine, context)
@@ -264,15 +250,6 @@ class Entry:
         failure = error if isinstance(error, Failure) else Failure(error)
         with without_forwarding(exception) if self.owner else nullcontext():
             self._log.failure("{text}{advice}", failure, text=text, advice=self.advice_for(exception))
-
-
-async def _wait_for(awaitable: Awaitable[Any]) -> Any:
-    return await awaitable
-
-
-async def _call_and_wait(function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    result = function(*args)
-    return await result if isinstance(result, Awaitable) else result
 
 
 def _exception_of(error: BaseException | Failure) -> BaseException:

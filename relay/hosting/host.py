@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 from twisted.internet.defer import DeferredList
 from twisted.internet.interfaces import IReactorTime
@@ -23,7 +23,6 @@ from relay.hosting.threads import thread_problems
 from relay.interfaces.problems import Problem
 
 if TYPE_CHECKING:
-    from relay.hosting.entry import Entry
     from relay.hosting.invocation import Invocation
     from relay.hosting.limits import RunningLimit
 
@@ -64,14 +63,14 @@ class Host:
         self.start_gates = start_gates
         self.hook_timeout_s = hook_timeout_s
         self.running: dict[Invocation, None] = {}
-        self.limits: WeakSet[RunningLimit] = WeakSet()
+        self.limits: list[RunningLimit] = []
         self.lost_lock_blocks: Counter[str] = Counter()
         self.message: MessageContext | None = None
         self.on_trace: Callable[[str], None] | None = None
         self.thread_id = threading.get_ident()
         self.uses_sentry = False
         self._base_context = copy_context()
-        self._followers: WeakSet[Entry] = WeakSet()
+        self._followers: WeakValueDictionary[int, Context] = WeakValueDictionary()  # A context is not hashable.
 
     def loop_of(self, plugin: Any) -> asyncio.AbstractEventLoop | None:
         """Return the loop on which a plugin's coroutines run as tasks, or None. May raise ``ConfigError``."""
@@ -83,10 +82,11 @@ class Host:
 
     # --- contexts -----------------------------------------------------------------------------------------------------
 
-    def follow_base_context(self, entry: Entry) -> Context:
-        """Return a copy of the base context, which ``adopt_variables`` keeps up to date as ``entry.base_context``."""
-        self._followers.add(entry)
-        return self._base_context.copy()
+    def follow_base_context(self) -> Context:
+        """Return a copy of the base context, which ``adopt_variables`` keeps up to date."""
+        context = self._base_context.copy()
+        self._followers[id(context)] = context
+        return context
 
     def adopt_variables(self) -> None:
         """Give the current context's variables to all later invocations.
@@ -95,7 +95,7 @@ class Host:
         """
         self.thread_id = threading.get_ident()
         self.detect_sentry()
-        contexts = [self._base_context, *(entry.base_context for entry in self._followers)]
+        contexts = [self._base_context, *self._followers.values()]
         for variable, value in copy_context().items():
             if variable is not CURRENT_WORK and variable is not CURRENT_TRACE:
                 for context in contexts:

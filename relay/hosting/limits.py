@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 REPORT_S: Final = 30.0
 """How long a refusal counts as a problem. A limit that is reached in bursts must not go unnoticed between them."""
 
-log = Logger()
+log = Logger(__name__)
 
 
 class RunningLimit:
@@ -57,7 +57,7 @@ class RunningLimit:
         self._count_by_caller: dict[Hashable, int] = {}
         self._refused_at = -math.inf
         self._cause = ""
-        host.limits.add(self)
+        host.limits.append(self)
 
     @property
     def description(self) -> str:
@@ -137,12 +137,14 @@ class RunningLimit:
         return outcome
 
     def _count_for_caller(self, caller: Hashable, added: int) -> None:
-        count = self._count_by_caller[caller] = self._count_by_caller.get(caller, 0) + added
-        if not count:
+        count = self._count_by_caller.get(caller, 0) + added
+        if count:
+            self._count_by_caller[caller] = count
+        else:
             del self._count_by_caller[caller]
         if 0 < self._caller_limit <= count:
             self._full_callers.add(caller)
-        else:
+        elif self._full_callers:
             self._full_callers.discard(caller)
 
     def _update_is_full(self) -> None:

@@ -2,7 +2,8 @@
 
 A handler is an ``async (request) -> response`` function that knows nothing about the transport.
 
-    message           ``Request``, ``Response`` and ``HttpError``, the types that handlers use
+    message           ``Response``, ``HttpError`` and the records that describe a request and its client
+    request           ``Request``, which a handler receives
     site              routing by path and method, with per-route limits
     connection        the connection protocol and its factory
     exchange          the life cycle of one request and its response

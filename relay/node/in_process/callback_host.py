@@ -16,6 +16,7 @@ from typing import Any
 from relay.client.launcher import FINISHED, CallbackKind, Step
 from relay.client.runtime import Task
 from relay.client.tx import log
+from relay.hosting.awaiting import run_inline
 from relay.hosting.contexts import CURRENT_TRACE
 from relay.hosting.entry import Entry, is_never_expected
 from relay.hosting.error_log import ErrorKind, ErrorLog, describe_exception
@@ -114,7 +115,7 @@ class EntryLauncher:
         return invocation
 
     def run(self, message: Message, step: Callable[..., Awaitable[None]], *args: Any) -> Awaitable[None]:
-        return self._entry.run_inline(step, *args, context=self._new_context(message))
+        return run_inline(self._entry, step, *args, context=self._new_context(message))
 
     def _new_context(self, message: Message | None) -> Context:
         if message is None or self._entry.host.on_trace is None:
