@@ -9,12 +9,14 @@ nodes shows the level of noise.
 from __future__ import annotations
 
 import contextlib
+import functools
 import statistics
 import subprocess
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import attrs
 import deployments
@@ -26,6 +28,7 @@ from relay.bench import load as generator
 from relay.bench.server import Server, benchmark_node
 from relay.bench.workloads import loads_for_workload
 from relay.errors import ConfigError
+from relay.test.support.paths import CHECKOUT
 
 ROOT = Path(__file__).parent.parent
 ROWS = ("fan-out", "one-to-one", "rpc")
@@ -38,7 +41,7 @@ LEAST_ROUNDS = 5
 
 
 def sources(revision: str, build: Path) -> tuple[str, Path]:
-    """Extract ``revision`` under ``build``, compile its C extensions, and return its short hash and directory."""
+    """Extract ``revision`` under ``build``, compile it, and return its short hash and the directory to run."""
     done = subprocess.run(
         ["git", "rev-parse", "--short", "--verify", f"{revision}^{{commit}}"], cwd=ROOT, capture_output=True, text=True
     )
@@ -50,13 +53,20 @@ def sources(revision: str, build: Path) -> tuple[str, Path]:
         packed = subprocess.check_output(["git", "archive", name], cwd=ROOT)
         folder.mkdir(parents=True)
         subprocess.run(["tar", "-x"], input=packed, cwd=folder, check=True)
-    _build_extensions(folder)
-    return name, folder
+    return name, _compile(folder)
 
 
-def _build_extensions(checkout: Path) -> None:
-    command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
-    subprocess.run(command, cwd=checkout, check=True, stdout=subprocess.DEVNULL)
+def _compile(checkout: Path) -> Path:
+    """Compile an extracted revision in its own way, and return the directory to run."""
+    run = functools.partial(subprocess.run, cwd=checkout, check=True, stdout=subprocess.DEVNULL)
+    if (checkout / "bin" / "compile").exists():
+        run([sys.executable, "-m", "relay.test.tools.compiled_copy"])
+        return checkout / "build" / "compiled"
+    # Up to 1.1, relay had C extensions. They were optional, so their build succeeds even if it has built nothing.
+    run([sys.executable, "setup.py", "-q", "build_ext", "--inplace"])
+    if (checkout / "relay/core/fastpath/check.py").exists():
+        run([sys.executable, "-m", "relay.core.fastpath.check"])
+    return checkout
 
 
 def production_rows(rows: Sequence[production.Row], revision: str, build: Path) -> list[production.Row]:
@@ -72,24 +82,29 @@ def production_rows(rows: Sequence[production.Row], revision: str, build: Path) 
     return changed
 
 
-def with_third_side(rows: Sequence[production.Row], revision: str, build: Path) -> list[production.Row]:
+def with_revision(rows: Sequence[production.Row], revision: str, build: Path) -> list[production.Row]:
     """Return ``rows``, of which those that ``revision`` can run measure it beside their peers."""
     name, source = sources(revision, build)
-    changed = []
-    for row in rows:
-        if isinstance(row, production.Comparison) and row.relay.deployment in deployments.FOR_REVISIONS:
-            deployment = deployments.add_revision(row.relay.deployment, name, source)
-            # The options of relay's own side may be for features that the revision lacks.
-            changed.append(attrs.evolve(row, revision=production.Side(deployment, label=name)))
-        else:
-            changed.append(row)
-    return changed
+    # The options of relay's own side may be for features that the revision lacks.
+    return [_with_side(row, name, source, options={}) for row in rows]
+
+
+def with_uncompiled(rows: Sequence[production.Row]) -> list[production.Row]:
+    """Return ``rows``, of which those that can run from another directory also measure this checkout uncompiled."""
+    return [_with_side(row, "uncompiled", CHECKOUT) for row in rows]
+
+
+def _with_side(row: production.Row, label: str, source: Path, **changes: Any) -> production.Row:
+    if isinstance(row, production.Procedure) or row.relay.deployment not in deployments.FOR_REVISIONS:
+        return row
+    deployment = deployments.add_revision(row.relay.deployment, label, source)
+    side = attrs.evolve(row.relay, deployment=deployment, label=label, **changes)
+    return attrs.evolve(row, others=(*row.others, side))
 
 
 def compare(revision: str, build: Path, rounds: int, seconds: float, wanted: tuple[str, ...]) -> str:
     """Run the ``wanted`` workloads, and return the results as a Markdown table."""
     name, folder = sources(revision, build)
-    _build_extensions(ROOT)
     times_by_row: dict[str, list[list[float]]] = {row: [] for row in wanted}
     for number in range(rounds):
         with contextlib.ExitStack() as stack:

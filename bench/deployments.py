@@ -309,9 +309,9 @@ def relay_for_centrifuge(source: Path = ROOT) -> Iterator[Deployment]:
         yield attrs.evolve(deployment, dialects={"wss": "centrifuge"}, options={"address": address})
 
 
-def relay_with_plugin(name: str, production: bool) -> AbstractContextManager[Deployment]:
+def relay_with_plugin(name: str, production: bool, source: Path = ROOT) -> AbstractContextManager[Deployment]:
     """Run relay with a plugin from ``bench/peers/relay_plugins.py``."""
-    return relay(production=production, handlers={"plugins": [f"relay_plugins:{name}"]})
+    return relay(production=production, source=source, handlers={"plugins": [f"relay_plugins:{name}"]})
 
 
 @contextlib.contextmanager
@@ -700,7 +700,7 @@ def _for_web(history_kind: str, **options: Any) -> Starter:
 STARTERS: dict[str, Starter] = {
     "relay": relay,
     "relay-cluster": functools.partial(relay, nodes=3),
-    "relay-gc": lambda: relay_with_plugin("PauseRecorder", production=True),
+    "relay-gc": functools.partial(relay_with_plugin, "PauseRecorder", production=True),
     "relay-plain": lambda: relay(production=False),
     "relay-plain-cluster": lambda: relay(nodes=3, production=False),
     "relay-rules": relay_with_rules,
@@ -766,7 +766,7 @@ FOR_REVISIONS = (
     *("relay", "relay-cluster", "relay-hs256", "relay-durable-rooms", "relay-redis", "relay-redis-4"),
     *(name for name in STARTERS | STARTERS_ON_REDIS if name.startswith("relay-web")),
     *("relay-shop", "relay-shop-sdk", "relay-shop-asyncio", "relay-shop-pydantic", "relay-worker"),
-    *("relay-site", "relay-game", "relay-tunnels", "relay-durable-one-group", "relay-centrifuge"),
+    *("relay-site", "relay-game", "relay-tunnels", "relay-durable-one-group", "relay-centrifuge", "relay-gc"),
 )
 """The deployments that another revision can run too."""
 

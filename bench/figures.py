@@ -41,8 +41,8 @@ class Figure:
         baseline: The name of what relay is compared with.
         baseline_measured: Its absolute figure.
         kind: A ratio is work per CPU second as a multiple of a peer's; a cost is a multiple of the plain case.
-            A deployment is a ratio for the table of deployments. The manual leaves out a gain over another revision,
-            and the baseline of a figure whose kind is revision.
+            A deployment is a ratio for the table of deployments. The manual leaves out a gain, which concerns another
+            build, and the baseline of a figure whose kind is revision.
         load: What was in flight, and on how many channels.
         columns: Further results for the figure's row in a table of peers, by their headings.
         details: The raw measurements, for the JSON file.

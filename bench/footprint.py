@@ -36,10 +36,10 @@ def sessions(relay: Deployment, nats: Deployment, count: int) -> list[Figure]:
         raise LoadFailed(f"{count:,} sessions need a higher limit on open files (ulimit -Hn), or use --sessions")
     log = relay.servers[0].directory / "gc-pauses"
     log.write_text("")  # discard the collections during start-up
-    ours = _kib_per_session(relay, count)
+    ours = kib_per_session(relay, count)
     time.sleep(SETTLE_S)
     pauses = sorted(map(json.loads, log.read_text().splitlines()), key=lambda pause: -pause["ms"])
-    theirs = _kib_per_session(nats, count)
+    theirs = kib_per_session(nats, count)
     return [
         Figure(
             "session-memory",
@@ -63,7 +63,7 @@ def sessions(relay: Deployment, nats: Deployment, count: int) -> list[Figure]:
     ]
 
 
-def _kib_per_session(deployment: Deployment, count: int) -> float:
+def kib_per_session(deployment: Deployment, count: int) -> float:
     """Return the growth in resident memory for each session that has a token and a subscription."""
     pid = deployment.servers[0].pid
 

@@ -23,7 +23,7 @@ from relay.util.ports import free_port
 from relay.util.version import installed_version
 
 HERE = Path(__file__).parent
-BUILD = HERE / ".build"
+BUILD = (HERE / ".build").resolve()  # In the compiled copy, it is a link.
 VENV = BUILD / "venv" / "bin"
 PYTHON_PEERS = BUILD / "python-peers"
 REQUIREMENTS = HERE / "peers" / "requirements.txt"

@@ -25,7 +25,7 @@ from relay.bench import load as generator
 from relay.bench.load import Load, LoadFailed, Result
 from relay.bench.server import JWT_SECRET, Server, benchmark_node, resident_bytes
 from relay.bench.workloads import loads_for_workload
-from relay.core.fastpath import extension as compiled
+from relay.compiled import describe_build
 
 EVERYBODY = (
     "relay",
@@ -235,8 +235,8 @@ def method(asked: argparse.Namespace, busy: float) -> str:
     command += "".join(f" --{name} {getattr(asked, name)}" for name in ("only", "peers") if getattr(asked, name))
     return (
         f"`{command}`, {datetime.date.today()}, {report.machine()}, "
-        f"{'without' if compiled.prepare is None else 'with'} "
-        "relay's compiled code. Loopback, no TLS, bodies of 128 bytes; each server on one core, the compiled generator "
+        f"with relay {describe_build()}. "
+        "Loopback, no TLS, bodies of 128 bytes; each server on one core, the compiled generator "
         "of `bench/load` on the other. Clients of relay's protocol behave as its SDKs do: their sessions can be "
         "resumed, they confirm what they have got, and each call has a deadline. nats-server is spoken to over TCP in "
         "all rows, and keeps nothing for a resume. JetStream has one stream on the disk and `sync_interval: always`, "

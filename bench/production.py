@@ -133,7 +133,8 @@ class Comparison:
         compares_deployments: Whether the row belongs in the manual's table of deployments.
         depends_on_leaders: Whether relay's side is a cluster that stores the messages. The rounds are then divided
             among several starts.
-        revision: A third side, which runs another revision of relay. It adds a figure for the gain over that.
+        others: Further sides, which run other builds of relay. Each adds two figures: the gain over it, and its own
+            ratio to the baseline.
     """
 
     name: str
@@ -150,12 +151,12 @@ class Comparison:
     has_idle_sessions: bool = True
     compares_deployments: bool = False
     depends_on_leaders: bool = False
-    revision: Side | None = None
+    others: tuple[Side, ...] = ()
 
     @property
     def sides(self) -> tuple[Side, ...]:
-        """relay, the baseline, and the other revision if there is one."""
-        return (self.relay, self.baseline) + (() if self.revision is None else (self.revision,))
+        """relay, the baseline, and the other builds."""
+        return self.relay, self.baseline, *self.others
 
     @property
     def deployments(self) -> tuple[str, ...]:
@@ -173,11 +174,15 @@ class Comparison:
             if {**self.options, **side.options}.get("ack") and not all(each.acknowledged for each in found):
                 raise LoadFailed(f"{side.deployment} did not acknowledge the publications")
 
-        figures = [self.figure(*results[:2], self.baseline.label or pool.get(self.baseline.deployment).name)]
-        if self.revision is not None:
-            label = self.revision.label
-            gain = attrs.evolve(self, target=None).figure(results[0], results[2], label)
-            figures.append(attrs.evolve(gain, name=f"  gain over {label}", kind="gain"))
+        ours, theirs, *others = results
+        baseline = self.baseline.label or pool.get(self.baseline.deployment).name
+        figures = [self.figure(ours, theirs, baseline)]
+        untargeted = attrs.evolve(self, target=None)
+        for side, found in zip(self.others, others, strict=True):
+            gain = untargeted.figure(ours, found, side.label)
+            figures.append(attrs.evolve(gain, name=f"  gain over {side.label}", kind="gain"))
+            ratio = untargeted.figure(found, theirs, baseline)
+            figures.append(attrs.evolve(ratio, name=f"  {side.label}", kind="gain"))
         return figures
 
     def _run_starts(self, pool: Pool, settings: Settings, results: list[list[Round]]) -> None:
@@ -363,12 +368,32 @@ class Procedure:
     measure: Callable[[Pool, Settings], list[Figure]]
 
 
-Row = Comparison | Procedure
+@attrs.frozen
+class SessionsRow:
+    """The row that measures the memory of idle sessions. Its sides are like those of a ``Comparison``."""
+
+    name: str
+    relay: Side = Side("relay-gc")
+    others: tuple[Side, ...] = ()
+    deployments: tuple[str, ...] = ()
+
+    def measure(self, pool: Pool, settings: Settings) -> list[Figure]:
+        """Measure each side on a fresh server, because one that has been used has free memory to reuse."""
+        pool.stop()
+        memory, pause = footprint.sessions(pool.get(self.relay.deployment), pool.get("nats"), settings.sessions)
+        figures = [memory]
+        for side in self.others:
+            pool.stop()
+            kib = footprint.kib_per_session(pool.get(side.deployment), settings.sessions)
+            name, measured = f"  multiple of {side.label}", f"{kib:.1f} KiB"
+            ratios = [memory.median / kib]
+            figures.append(
+                Figure(name, memory.title, ratios, None, baseline=side.label, baseline_measured=measured, kind="gain")
+            )
+        return [*figures, pause]
 
 
-def _sessions(pool: Pool, settings: Settings) -> list[Figure]:
-    pool.stop()  # a server that has been used has free memory to reuse
-    return footprint.sessions(pool.get("relay-gc"), pool.get("nats"), settings.sessions)
+Row = Comparison | Procedure | SessionsRow
 
 
 def _resting(name: str, title: str, relay: str, peer: str) -> Row:
@@ -691,7 +716,7 @@ GROUPS: dict[str, Sequence[Row]] = {
         _resting("resting-single", "One resting node", "relay-web-durable", "centrifugo-web"),
         _resting("resting-cluster", "A resting cluster of three", "relay-durable-rooms", "jetstream-rooms"),
         _resting("resting-redis", "Four resting nodes on Redis", "relay-redis-4", "centrifugo-redis-4"),
-        Procedure("idle-sessions", (), _sessions),
+        SessionsRow("idle-sessions"),
         Procedure("start-up", (), lambda _, settings: footprint.start_up(settings.baseline, min(settings.rounds, 7))),
     ),
 }

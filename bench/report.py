@@ -13,9 +13,10 @@ import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from relay.test.support.paths import CHECKOUT
 from relay.util.version import installed_version
 
-DOCS = Path(__file__).parent.parent / "docs"
+DOCS = CHECKOUT / "docs"
 PAGE = DOCS / "internals/benchmarks.md"
 WIDTH = 120
 

@@ -3,8 +3,8 @@
 The dialects are Teleport, Cable and the protocol of the ``due`` game server framework.
 
 The load is the same for every protocol. The connections take turns. Each one sends pre-encoded frames and expects the
-same response bytes every time. Three variants run in interleaved rounds: the dialect, relay's protocol on the same
-node, and relay's protocol on a node without the C extension. Each result is the median of the rounds.
+same response bytes every time. The dialect and relay's protocol run on the same node, in interleaved rounds.
+Each result is the median of the rounds.
 """
 
 from __future__ import annotations
@@ -106,15 +106,15 @@ The last value is the target for the dialect's speed, as a fraction of the speed
 
 
 def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNECTIONS) -> list[Measurement]:
-    """Start the nodes and run every comparison."""
+    """Start a node and run every comparison."""
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     measurements = []
-    with serving(reactor) as compiled, serving(reactor, pure=True) as pure:
+    with serving(reactor) as server:
         pin_to_cores(divide_cores()[1])
         try:
             for window in WINDOWS:
                 for name, dialect, native, size, minimum in COMPARED:
-                    sides = ((compiled, dialect), (compiled, native), (pure, native))
+                    sides = ((server, dialect), (server, native))
                     costs = [
                         [cost_us(*side, size, window, connections, seconds * ROUND_SHARE) for side in sides]
                         for _ in range(rounds)
@@ -126,7 +126,7 @@ def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNEC
 
 
 @contextlib.contextmanager
-def serving(reactor: str, pure: bool = False) -> Iterator[Server]:
+def serving(reactor: str) -> Iterator[Server]:
     """Run a node with one listener per protocol. Its ``addresses`` are keyed by protocol name."""
     ports = {name: free_port() for name in OPTIONS}
     listeners = [
@@ -134,7 +134,7 @@ def serving(reactor: str, pure: bool = False) -> Iterator[Server]:
         for name, port in ports.items()
     ]
     urls = {name: f"tcp://127.0.0.1:{port}" for name, port in ports.items()}
-    with benchmark_node(reactor, more={"listeners": listeners}, addresses=urls, pure=pure) as server:
+    with benchmark_node(reactor, more={"listeners": listeners}, addresses=urls) as server:
         yield server
 
 
@@ -161,12 +161,11 @@ def cost_us(server: Server, script: DialectScript, size: int, window: int, conne
 
 
 def _measurements(name: str, rounds: list[list[float]], minimum: float) -> list[Measurement]:
-    dialect, own, pure = map(statistics.median, zip(*rounds, strict=True))
-    to_own, to_pure = (statistics.median([costs[side] / costs[0] for costs in rounds]) for side in (1, 2))
+    dialect, own = map(statistics.median, zip(*rounds, strict=True))
+    to_own = statistics.median(own_cost / dialect_cost for dialect_cost, own_cost in rounds)
     return [
         Measurement(name, dialect, "µs", beside={"rounds": rounds}),
         Measurement(f"  speed relative to relay's protocol ({own:.3g} µs)", to_own, "times", least=minimum),
-        Measurement(f"  speed relative to relay's protocol in pure Python ({pure:.3g} µs)", to_pure, "times"),
     ]
 
 

@@ -244,7 +244,6 @@ def benchmark_node(
     workers: int = 1,
     more: dict[str, object] | None = None,
     addresses: dict[str, str] | None = None,
-    pure: bool = False,
 ) -> Iterator[Server]:
     """Run a relay node for the duration of a ``with`` block.
 
@@ -255,7 +254,6 @@ def benchmark_node(
         workers: The number of worker processes. With more than one, the node is not pinned to a core.
         more: Configuration sections that replace the defaults.
         addresses: The listener URLs, if ``more`` replaces the listeners.
-        pure: Whether to disable the C extension.
     """
     with temp_directory() as directory:
         config, urls = node_config(directory, reactor, jwt)
@@ -269,8 +267,6 @@ def benchmark_node(
             config["listeners"][0]["protocols"] = ["relay"]  # supported by every revision
             config["listeners"][2]["protocols"] = ["http", "websocket"]
             argv = ["env", f"PYTHONPATH={source}", *argv]
-        if pure:
-            argv = ["env", "RELAY_PURE=1", *argv]
         if workers > 1:
             config["workers"] = workers
 

@@ -364,7 +364,7 @@ class CoverageTests(SynchronousTestCase):
     def test_ruff_sees_scripts_without_an_extension(self):
         root = Path(__file__).resolve().parents[3]
         files = [path for folder in ("bench", "bin") for path in (root / folder).iterdir() if path.is_file()]
-        scripts = {str(path) for path in files if re.match(rb"#!.*python", path.read_bytes())}
+        scripts = {str(path) for path in files if re.match(rb"#!.*(python|bin/compile)", path.read_bytes())}
         self.assertIn(str(root / "bench" / "compare"), scripts)
         command = [sys.executable, "-m", *parallel.CHECKS["ruff"], "--show-files"]
         listed = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True).stdout.splitlines()

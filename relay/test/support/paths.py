@@ -6,7 +6,9 @@ import relay
 
 PACKAGE = Path(relay.__file__).parent
 ROOT = PACKAGE.parent
-BENCH = ROOT / "bench"
+CHECKOUT = ROOT.parent.parent if ROOT.parts[-2:] == ("build", "compiled") else ROOT
+"""The same as ``ROOT``, except in the copy that ``bin/compile`` makes."""
+BENCH = CHECKOUT / "bench"
 DEPLOY = ROOT / "deploy"
 DOCS = ROOT / "docs"
 EXAMPLES = DOCS / "examples"

@@ -17,15 +17,13 @@ import venv
 from fnmatch import fnmatch
 from pathlib import Path
 
-from relay.test.support.paths import ROOT
+from relay.test.support.paths import CHECKOUT, ROOT
 
-IS_COPY = ROOT.parts[-2:] == ("build", "compiled")
-"""Whether this process runs from the copy."""
-CHECKOUT = ROOT.parent.parent if IS_COPY else ROOT
 COPY = CHECKOUT / "build" / "compiled"
 PYTHON = COPY / ".venv" / "bin" / "python"
 SHARED = (".git", "bench/.build")
 """The copy links to these."""
+PATH_FILE = "compiled_copy.pth"
 NOT_COPIED = (
     *(".git", ".venv", ".build", "build", "dist", "node_modules", "relay-data", "_trial_temp*"),
     *("__pycache__", ".*_cache", ".hypothesis", "dropin.cache", "*.egg-info", "*.so"),
@@ -89,8 +87,8 @@ def _link_shared():
     if (CHECKOUT / "bench").is_dir():
         (CHECKOUT / "bench" / ".build").mkdir(exist_ok=True)
     for name in SHARED:
-        _delete(COPY / name)
-        if (CHECKOUT / name).exists():
+        if (CHECKOUT / name).exists() and not (COPY / name).exists():
+            _delete(COPY / name)  # It is a broken link if the checkout has moved.
             (COPY / name).symlink_to(CHECKOUT / name)
 
 
@@ -106,9 +104,9 @@ def _run_if_changed(stamp, description, action):
 
 
 def _list_packages():
-    """Return the entries of this environment's ``site-packages``, without the one that points to the checkout."""
-    entries = Path(sysconfig.get_path("purelib")).iterdir()
-    return sorted(path for path in entries if not path.name.startswith(("__editable__.relay_messaging", "__pycache__")))
+    """Return the entries of this environment's ``site-packages``, without those that say where relay is."""
+    excluded = ("__editable__.relay_messaging", PATH_FILE, "__pycache__")
+    return sorted(path for path in Path(sysconfig.get_path("purelib")).iterdir() if not path.name.startswith(excluded))
 
 
 def _describe_environment():
@@ -121,7 +119,7 @@ def _create_environment():
     packages = Path(sysconfig.get_path("purelib", vars={"base": environment}))
     for path in _list_packages():
         (packages / path.name).symlink_to(path)
-    (packages / "compiled_copy.pth").write_text(f"{COPY}\n")
+    (packages / PATH_FILE).write_text(f"{COPY}\n")
 
     for path in Path(sysconfig.get_path("scripts")).iterdir():
         script = PYTHON.with_name(path.name)
@@ -164,7 +162,7 @@ def _compile():
 
 def main(arguments):
     """Update the copy, and then run its Python with ``arguments``, if there are any."""
-    if IS_COPY:
+    if ROOT == COPY:
         sys.exit(f"bin/compile: this is the compiled copy; run {CHECKOUT}/bin/compile instead")
     if not update():
         sys.exit(1)
