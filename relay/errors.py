@@ -18,6 +18,8 @@ from typing import ClassVar, Literal
 Outcome = Literal["not_done", "unknown"]
 
 APPLICATION_CODE_MIN = 1000
+_CALLING_LIBRARIES = ("twisted.", "asyncio.", "autobahn.")
+"""The packages that call relay's code, as a protocol or a callback."""
 
 
 class RelayError(Exception):
@@ -46,11 +48,13 @@ def _is_created_by_relay() -> bool:
     """Return whether relay, rather than an application, is calling the constructor of an error.
 
     Both use the same classes, and a traceback does not show the origin of an error that arrives through a future.
+    Compiled code has no frames, so for it the nearest one may be that of the library which has called it.
     """
     frame = sys._getframe(1)
     while frame.f_globals is globals() and frame.f_back is not None:
         frame = frame.f_back
-    return is_own_module(frame.f_globals.get("__name__", ""))
+    module = frame.f_globals.get("__name__", "")
+    return is_own_module(module) or module.startswith(_CALLING_LIBRARIES)
 
 
 def is_own_module(name: str) -> bool:

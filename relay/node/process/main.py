@@ -21,7 +21,7 @@ from twisted.logger import ILogObserver, Logger, globalLogPublisher
 from twisted.python.failure import Failure
 
 from relay.admin.dispatcher import Caller
-from relay.compiled import describe_build
+from relay.compiled import describe_build, register_sources
 from relay.config import Config
 from relay.config.listener import EXTERNAL
 from relay.config.loader.load import load
@@ -148,6 +148,7 @@ class Node(RelayService):
         """Create the services and open the ports, before twistd drops root privileges."""
         globalLogPublisher.addObserver(cast(ILogObserver, self.observe_log))
         complete_standard_streams(None if self._writer is None else self._writer.file)
+        register_sources()
         LoggingBridge(self._levels).install(self.reactor)
         make_steady(self.reactor)
         tune_malloc()

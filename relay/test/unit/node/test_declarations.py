@@ -185,3 +185,6 @@ class ModuleNameTests(SynchronousTestCase):
 
     def test_error_of_relay_describes_only_one_step_of_the_handler(self):
         self.assertEqual(self.outcome_for_caller("relay.core.router"), "unknown")
+
+    def test_error_of_compiled_code_is_relays_although_the_nearest_frame_is_twisteds(self):
+        self.assertEqual(self.outcome_for_caller("twisted.internet.defer"), "unknown")
