@@ -25,7 +25,7 @@ jobs:
       - run: apt-get update && apt-get install -y --no-install-recommends iproute2 nftables redis-server strace
       - run: python -m venv .venv && .venv/bin/pip install -e '.[redis,test]'
       - run: >-
-          .venv/bin/python -m relay.test.campaigns.faults --on ${{ matrix.deployment }}
+          bin/compile -m relay.test.campaigns.faults --on ${{ matrix.deployment }}
           --seed ${{ github.run_number }} --rate 300 --keep-going --verbose
       - if: failure()
         uses: actions/upload-artifact@v6
