@@ -1,6 +1,6 @@
 """Compares how much ``AsyncBackend`` and ``Backend`` in threads publish per second of the caller's processor time.
 
-    python bench/backends.py [--libraries]
+    bin/compile bench/backends.py [--libraries]
 
 Each case keeps 100 requests in flight to one node, whose own time is not counted. The cases take turns, and each ratio
 is to ``Backend`` in the same round. ``--libraries`` adds bare posts with the HTTP libraries that could serve

@@ -1,7 +1,7 @@
 """Measures Celery with relay as its broker.
 
-    python bench/celery_broker.py speed [--rounds 7] [--tasks 2000]
-    python bench/celery_broker.py memory [--rounds 10] [--tasks 10000]
+    bin/compile bench/celery_broker.py speed [--rounds 7] [--tasks 2000]
+    bin/compile bench/celery_broker.py memory [--rounds 10] [--tasks 10000]
 
 ``speed`` takes turns with a Redis that syncs every write, and counts the CPU time of the sender, the worker with its
 two pool processes, and the server. It needs ``redis-server`` and the Python package ``redis``.

@@ -1,7 +1,7 @@
 """Compares relay's layer for Django Channels with those of channels_redis, and checks that its memory stays level.
 
-    python bench/channel_layer.py speed [--members 100] [--rounds 7] [--consumers]
-    python bench/channel_layer.py memory [--total 10000] [--history]
+    bin/compile bench/channel_layer.py speed [--members 100] [--rounds 7] [--consumers]
+    bin/compile bench/channel_layer.py memory [--total 10000] [--history]
 
 In ``speed``, each side has a server, a process that sends to a group, and a process with the group's members. The
 sender awaits each message, and after 20 waits until every member has them. The sides take turns, and the CPU time of

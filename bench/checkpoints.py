@@ -1,4 +1,4 @@
-"""Measures what checkpoints cost: ``python bench/checkpoints.py [--seconds 20]``.
+"""Measures what checkpoints cost: ``bin/compile bench/checkpoints.py [--seconds 20]``.
 
 The rooms have no players and hardly any steps, so that their checkpoints stand out. Rooms with and without checkpoints
 are measured one after the other on the same nodes, each as the processor time that they add.

@@ -1,6 +1,6 @@
 """Compares file transfers with plain TCP on limited uplinks. Needs root, iproute2 and nftables.
 
-    python bench/file_transfer.py [--rounds 3] [LINK ...]
+    bin/compile bench/file_transfer.py [--rounds 3] [LINK ...]
 
 The sender and the receiver are behind NATs in network namespaces. relay's time runs from the call of ``send`` until the
 file is verified and on disk, so it includes hashing and hole punching. TCP sends the same bytes from memory to the

@@ -1,7 +1,7 @@
 """Measures memory and the collector's pauses while a handler leaves cyclic garbage (see ``peers/prices.py``).
 
-    python bench/garbage.py memory [--calls 8000]
-    python bench/garbage.py pauses [--sessions 1000 15000]
+    bin/compile bench/garbage.py memory [--calls 8000]
+    bin/compile bench/garbage.py pauses [--sessions 1000 15000]
 
 The servers run on the Python that runs this script.
 """

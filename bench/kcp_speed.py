@@ -1,6 +1,6 @@
 """Compares relay's KCP with kcp-go on echo and one-way throughput, and measures the cost of idle sessions.
 
-    python bench/kcp_speed.py [--rounds 3] [--seconds 2] [--sessions 20000]
+    bin/compile bench/kcp_speed.py [--rounds 3] [--seconds 2] [--sessions 20000]
 
 The servers are relay's KCP port, in a separate process on relay's reactor (``relay.test.interop.peers.kcp_peer``), and
 the kcp-go program in ``bench/kcp``. kcp-go generates the load for both. Each row gives the median and range of the

@@ -1,8 +1,8 @@
 """Measures last values and their views, by the processor time of the servers.
 
-    python bench/last_values.py writes REVISION    publishing without a viewer, compared with that revision
-    python bench/last_values.py viewers            200 views, compared with 200 subscriptions and 200 watches on NATS
-    python bench/last_values.py load               one view of 10,000 and 100,000 values, compared with a watch on NATS
+    bin/compile bench/last_values.py writes REVISION  publishing without a viewer, compared with that revision
+    bin/compile bench/last_values.py viewers          200 views, compared with 200 subscriptions and NATS watches
+    bin/compile bench/last_values.py load             one view of 10,000 and 100,000 values, compared with a NATS watch
 
 The sides take turns, and a ratio is the median of those within each round. Above 1, the first side does more work in a
 second of processor time.

@@ -1,6 +1,7 @@
 """Compares how fast relay and Centrifugo drain the same PostgreSQL outbox table into channels with a history.
 
-    python bench/outbox.py [--rows 20000] [--rounds 3] [--partitions 1 8] [--batch ROWS] [--redis] [--also REVISION]
+    bin/compile bench/outbox.py [--rows 20000] [--rounds 3] [--partitions 1 8] [--batch ROWS] [--redis]
+        [--also REVISION]
 
 Each round commits all rows at once and waits until the table is empty. The servers take turns, are woken by NOTIFY, and
 use their default batch sizes unless ``--batch`` is given. Histories are in memory, or in Redis. The cost of a row is

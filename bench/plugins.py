@@ -1,6 +1,6 @@
 """Measures what a plugin's choices cost: a handler on asyncio, and a client inside the node.
 
-    python bench/plugins.py [--rounds 5] [--calls 10000]
+    bin/compile bench/plugins.py [--rounds 5] [--calls 10000]
 
 One node runs the two plugins below. Each round measures every case once, as the CPU time of the node's process per
 call, with 16 calls in flight. A client inside the node is part of that process, whether it uses a socket or not.

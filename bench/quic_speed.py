@@ -1,6 +1,6 @@
 """Measures relay's QUIC server with quic-go's client and with relay's own.
 
-    python bench/quic_speed.py [--rounds 3] [--mbytes 100] [--mtu 1200]
+    bin/compile bench/quic_speed.py [--rounds 3] [--mbytes 100] [--mtu 1200]
 
 It measures upload and download throughput, the handshake time, and the time to the first response with a session ticket
 (0-RTT). Each row gives the median and range of the rounds. Rows marked ``of a core`` are MB per second of the server's
@@ -128,7 +128,7 @@ def opening() -> dict[str, float]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python bench/quic_speed.py")
+    parser = argparse.ArgumentParser(prog="bin/compile bench/quic_speed.py")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--mbytes", type=int, default=100)
     parser.add_argument("--mtu", type=int, default=1200)

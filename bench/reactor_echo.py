@@ -1,6 +1,6 @@
 """Compares echo and fan-out on relay's reactor with Twisted's reactors, in the same run.
 
-    python bench/reactor_echo.py [--rounds 5] [--seconds 2] [--connections 1000] [--reactors uv,epoll,asyncio,bare]
+    bin/compile bench/reactor_echo.py [--rounds 5] [--seconds 2] [--connections 1000] [--reactors uv,epoll,asyncio,bare]
 
 Workloads:
 

@@ -1,6 +1,6 @@
 """Measure what logins, messages and a new node cost with Redis, and how a frozen node affects logins on the others.
 
-    python bench/redis_capacity.py [--nodes 4] [--users 1200]
+    bin/compile bench/redis_capacity.py [--nodes 4] [--users 1200]
 
 Each user has a token, a device and a channel of their own, and connects over TCP.
 """

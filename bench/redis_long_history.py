@@ -1,6 +1,6 @@
 """Measure for how long single commands hold Redis when one history is very long.
 
-    python bench/redis_long_history.py [--messages 1000000]
+    bin/compile bench/redis_long_history.py [--messages 1000000]
 
 SLOWLOG includes the time for which other programs had the CPU. Commands are therefore sent one at a time, and are
 judged by the CPU time of Redis's main thread. The exit status is 1 if any took more than 20 ms.

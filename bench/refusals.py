@@ -1,7 +1,7 @@
 """Compares the cost of refusing 1 MiB with that of accepting 1 MiB, for handlers that take pydantic models.
 
-    python bench/refusals.py [CASE…] [--codec msgpack]
-    python bench/refusals.py --small
+    bin/compile bench/refusals.py [CASE…] [--codec msgpack]
+    bin/compile bench/refusals.py --small
 
 Each body is decoded as a handler's argument, in a process of its own that has 1 GiB of address space. The memory is
 the growth of the peak resident size during the first call. The processor time is the median of five more, which take

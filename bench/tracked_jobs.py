@@ -1,8 +1,8 @@
 """Measures what tracked jobs and their followers cost, and checks that the space of a result is freed.
 
-    python bench/tracked_jobs.py cost REVISION [--rounds 15]
-    python bench/tracked_jobs.py idle [REVISION] [--followers 3000] [--seconds 30]
-    python bench/tracked_jobs.py space [--jobs 100000]
+    bin/compile bench/tracked_jobs.py cost REVISION [--rounds 15]
+    bin/compile bench/tracked_jobs.py idle [REVISION] [--followers 3000] [--seconds 30]
+    bin/compile bench/tracked_jobs.py space [--jobs 100000]
 
 ``cost`` runs all sides at the same time, with their nodes on one core and their clients on the other, so that the
 machine's changing speed affects them alike. Each client enqueues and consumes, with its own revision's library.

@@ -1,6 +1,6 @@
 """Measures what ``Outbox.create_trigger`` adds to an update of one row, and to one of 10,000 rows on five channels.
 
-    python bench/triggers.py [--rounds 15]
+    bin/compile bench/triggers.py [--rounds 15]
 
 Two equal tables, of which one has the trigger, take turns. The times are the client's, over loopback. Commits do not
 wait for the disk, which would hide the difference, and no node reads the outbox.

@@ -1,6 +1,6 @@
 """Measures the processor time of a call to a typed handler, from its body to its encoded reply, without a network.
 
-    python bench/typed_calls.py [--beside OTHER_PYTHON]
+    bin/compile bench/typed_calls.py [--beside OTHER_PYTHON]
 
 Each interpreter runs in a process of its own, and they take turns. A figure is the best of all rounds, in microseconds.
 """

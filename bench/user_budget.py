@@ -1,4 +1,4 @@
-"""Measures what ``user_budget`` costs a node: ``python bench/user_budget.py REVISION [--starts 5] [--turns 40]``.
+"""Measures what ``user_budget`` costs a node: ``bin/compile bench/user_budget.py REVISION [--starts 5] [--turns 40]``.
 
 The sides take turns of one batch each, so that the machine's changing speed affects them alike. A process's luck is
 worth a few percent, so the nodes are started several times, and the revision runs twice to show what noise remains.

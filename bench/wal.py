@@ -1,6 +1,6 @@
 """Compares the write-ahead log with a bare write loop and with SQLite, in the same run and on the same disk.
 
-    python bench/wal.py [--rounds 7] [--batches 400] [--directory .] [--entry-bytes 256]
+    bin/compile bench/wal.py [--rounds 7] [--batches 400] [--directory .] [--entry-bytes 256]
 
 For batches of 1, 16 and 128 entries, each round runs these variants in turn:
 
