@@ -20,6 +20,11 @@ MODULES: Final = (
     # The core.
     "relay.core.metrics",
     "relay.util.token_bucket",
+    # The states of game rooms.
+    "relay.core.rooms.snapshots",
+    "relay.core.rooms.state_deltas",
+    "relay.core.rooms.state_tables",
+    "relay.core.rooms.states",
 )
 
 

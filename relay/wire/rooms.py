@@ -61,9 +61,6 @@ Name = Annotated[str, Meta(max_length=255)]
 Number = Annotated[int, Meta(ge=0, le=2**53 - 1)]
 Properties = dict[str, str | int | float | bool | None]
 
-_CONTAINERS: Final = (dict, list, tuple)
-_pack: Final = msgspec.msgpack.Encoder().encode
-
 
 class JoinCriteria(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A request to join a room.
@@ -158,47 +155,6 @@ class RoomEvent(msgspec.Struct):
     member: str
     name: str
     value: Any = None
-
-
-def values_differ(old: Any, new: Any) -> bool:
-    """Compare two JSON values like ``!=``, except that a boolean equals no number, at any depth."""
-    return old is not new and (old != new or _booleans_differ(old, new))
-
-
-def _booleans_differ(old: Any, new: Any) -> bool:
-    """Return whether one of two equal values has a boolean where the other has a number."""
-    if not isinstance(new, _CONTAINERS):
-        return isinstance(old, bool) != isinstance(new, bool)
-    try:
-        if _pack(old) == _pack(new):  # This is the usual case, and much faster than visiting the items.
-            return False
-    except OverflowError, TypeError, UnicodeEncodeError:
-        pass  # MessagePack cannot hold one of the items, such as a very large integer.
-    old_items = map(old.get, new) if isinstance(new, dict) else old
-    new_items = new.values() if isinstance(new, dict) else new
-    return any(map(_booleans_differ, old_items, new_items, strict=False))
-
-
-def compute_delta(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str, ...] = ()) -> State:
-    """Return the delta from ``old`` to ``new``. Paths of deleted keys are added to ``gone``."""
-    delta = {}
-    added = 0
-    for key, value in new.items():
-        if key not in old:
-            added += 1
-            delta[key] = value
-            continue
-        old_value = old[key]
-        if old_value is not value and (old_value != value or _booleans_differ(old_value, value)):
-            if type(value) is dict and type(old_value) is dict:
-                value = compute_delta(old_value, value, gone, (*path, key))
-                if not value:
-                    continue
-            delta[key] = value
-
-    if len(old) + added != len(new):
-        gone += [(*path, key) for key in old if key not in new]
-    return delta
 
 
 def apply_delta(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> State:

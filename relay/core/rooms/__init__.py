@@ -8,7 +8,8 @@
             ◀─ state snapshots, events, left; a heartbeat every second ─────
 
 ``gateway`` connects a node's sessions to rooms, ``matchmaking`` chooses a room, ``host`` holds a node's rooms, and
-``runner`` runs one of them. ``states`` copies its state for ``snapshots``. ``search`` asks the nodes for their rooms.
+``runner`` runs one of them. ``search`` asks the nodes for their rooms. ``snapshots`` uses ``states`` and
+``state_tables`` to copy a room's state, and ``state_deltas`` to compare the copies.
 
 The module ``messages`` defines the messages in the diagram, and ``transport`` carries them, even within one node. A
 gateway learns a room's location from the messages it receives, and a room finds a session by its ID. Rooms and sessions

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import msgspec
 from twisted.internet.interfaces import IReactorTime
 
 from relay.core.rooms.messages import Ending
+from relay.core.rooms.state_tables import encode_state
 
 if TYPE_CHECKING:
     from relay.core.rooms.runner import RoomRunner
@@ -54,7 +54,7 @@ class Endings:
             view = occupant.final_view
             size = SEAT_BYTES
             if id(view) not in states_by_view:
-                states_by_view[id(view)] = b"" if view is None else msgspec.json.encode(view)
+                states_by_view[id(view)] = b"" if view is None else encode_state(view)
                 size += len(states_by_view[id(view)])
             ending = Ending(
                 member=occupant.member.id,

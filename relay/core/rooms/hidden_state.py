@@ -20,8 +20,9 @@ import msgspec
 
 from relay.core.rooms.mentions import may_restore_attribute, names_used_by
 from relay.core.rooms.room_types import RoomType
+from relay.core.rooms.state_deltas import compute_delta, values_differ
 from relay.wire.bodies import encode_json
-from relay.wire.rooms import apply_delta, compute_delta, values_differ
+from relay.wire.rooms import apply_delta
 from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
 from relay.wire.typed.type_hints import parts_of
 from relay.wire.typed.value_differences import (

@@ -3,6 +3,10 @@
 Each snapshot contains the changes since the latest snapshot that the client has acknowledged. Snapshots may therefore
 be lost, replaced or reordered without any retransmission. A client that has not acknowledged any snapshot receives the
 full state.
+
+Without ``view``, a room makes one copy of its state for each step, and encodes one delta for each tick that its members
+have confirmed. A snapshot is marked with an internal field, so that the JSON encoding of frames does not parse it
+again. No frame can carry that mark, so a snapshot from another process is checked like any other body.
 """
 
 from __future__ import annotations
@@ -11,15 +15,16 @@ from typing import Any, Final
 
 import msgspec
 
+from relay.core.rooms.state_deltas import compute_delta, is_nested_within, values_differ
+from relay.core.rooms.state_tables import encode_state
 from relay.rooms import Member
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
-from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate, compute_delta, values_differ
-from relay.wire.text import is_shallow
+from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate
 
 FLAGS: Final = kinds.UNRELIABLE | kinds.LATEST
-
-_encode: Final = msgspec.json.Encoder().encode
+SHALLOW_DEPTH_MAX: Final = 32
+"""A state that is nested no deeper is marked, so that the JSON encoding of frames need not check it again."""
 
 
 class MemberState:
@@ -99,7 +104,7 @@ def encode_first_snapshot(room: str, member: Member, tick: int, now: float, view
     It must not become the base of a delta, because a returning client may have a different state for the same tick.
     """
     snapshot = StateUpdate(room, member.id, tick, round(now, 4), view)
-    return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON)
+    return Message(kinds.PUSH, STATE, encode_state(snapshot), kinds.JSON)
 
 
 class SnapshotEncoder:
@@ -137,12 +142,12 @@ class SnapshotEncoder:
         encoded = self._cache.get((id(old), id(view)))
         if encoded is None:
             removed: list[tuple[str, ...]] = []
-            state = _encode(view if old is None else compute_delta(old, view, removed))
+            state = view if old is None else compute_delta(old, view, removed)
             fields: Fields = {kinds.CONFLATION_KEY: self._room}
-            if is_shallow(state):
+            if is_nested_within(state, SHALLOW_DEPTH_MAX):
                 fields[kinds._OWN_JSON] = True
             # The entry refers to both states, or another member's view could get the same id() and so this delta.
-            encoded = self._cache[id(old), id(view)] = msgspec.Raw(state), removed, fields, (old, view)
+            encoded = self._cache[id(old), id(view)] = msgspec.Raw(encode_state(state)), removed, fields, (old, view)
 
         delta, removed_paths, fields, _ = encoded
         sent[self._tick] = view
@@ -158,7 +163,7 @@ class SnapshotEncoder:
             occupant.applied_seq,
             occupant.last_rate if occupant.base < occupant.rate_tick else 0,
         )
-        return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON, FLAGS, 0, fields)
+        return Message(kinds.PUSH, STATE, encode_state(snapshot), kinds.JSON, FLAGS, 0, fields)
 
     def _differ(self, old: State | None, new: State) -> bool:
         """Compare two states. Members who see the same state ask about the same pair, which is compared once."""

@@ -13,9 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.core.rooms.states import to_json_state
+from relay.core.rooms.state_deltas import compute_delta, is_nested_within, values_differ
+from relay.core.rooms.state_tables import Table, encode_state
+from relay.core.rooms.states import TABLE_ROWS_MIN, to_json_state
 from relay.wire.bodies import encode_custom
-from relay.wire.rooms import apply_delta, compute_delta, values_differ
+from relay.wire.rooms import apply_delta
 
 
 class Plain(msgspec.Struct):
@@ -55,7 +57,7 @@ def wide_struct(size):
     return msgspec.defstruct("Wide", [(f"f{size - number}", int, number) for number in range(size)])
 
 
-Wide = wide_struct(33)
+Wide = wide_struct(70)
 
 
 @dataclasses.dataclass
@@ -137,6 +139,7 @@ def containers(values):
 
 VALUES = st.recursive(st.sampled_from(SCALARS * 4 + ODDITIES), containers, max_leaves=6)
 EDITS = st.tuples(st.lists(NAMES, max_size=3), NAMES, st.sampled_from(["set", "set", "delete", "move"]), VALUES)
+ROW_EDITS = st.tuples(st.integers(0, 12).map(str), st.sampled_from(["set", "set", "delete", "move"]), VALUES)
 
 
 def edit(state, path, name, action, value):
@@ -157,7 +160,7 @@ def edit(state, path, name, action, value):
 
 def as_json(value):
     """Return what a client decodes from ``value``."""
-    return msgspec.json.decode(msgspec.json.encode(value))
+    return msgspec.json.decode(encode_state(value))
 
 
 def try_copy(state):
@@ -190,12 +193,18 @@ def nested(depth, leaf):
     return leaf
 
 
-class DeltaTests(SynchronousTestCase):
+def collection(entity, key=str):
+    return {key(number): entity for number in range(TABLE_ROWS_MIN)}
+
+
+class FollowingCase(SynchronousTestCase):
     def assert_client_follows(self, old, old_json, new, new_json):
         delta, gone = changes(old, new)
         self.assertEqual(tag_booleans(apply_delta(old_json, delta, gone)), tag_booleans(new_json))
         self.assertIs(values_differ(old, new), bool(delta or gone))
 
+
+class DeltaTests(FollowingCase):
     @given(st.dictionaries(NAMES, VALUES), st.lists(EDITS, min_size=3, max_size=8))
     def test_delta_from_any_earlier_copy_gives_the_current_state(self, state, edits):
         history = [({}, {})]
@@ -265,7 +274,76 @@ class CopyTests(SynchronousTestCase):
         del entity.b
         self.assertRaises(AttributeError, to_json_state, {"a": entity})
 
-    def test_key_that_vanishes_during_the_copy_is_left_out(self):
-        state = {"a": None, "b": "secret"}
+    def test_conversion_may_change_the_state(self):
+        state = {"a": None, "b": 2}
         trap = state["a"] = Trap(state.clear)
-        self.assertEqual(as_json(to_json_state(state)), {"a": {"field": trap.field}})
+        self.assertEqual(as_json(to_json_state(state))["a"], {"field": trap.field})
+
+
+class TableTests(FollowingCase):
+    def test_similar_entities_form_a_table(self):
+        for entity in (Plain(1, [2]), Plain(Color.RED), Tagged(), Record(1, 2), {"a": 1}):
+            for key in (str, int):
+                self.assertIsInstance(to_json_state({"all": collection(entity, key)})["all"], Table)
+
+    def test_any_collection_can_replace_any_other(self):
+        entities = [
+            *ENTITIES,
+            *map(Plain, ODDITIES),
+            Plain({"a": 1}),
+            {"a": 0, "b": 1},
+            {"b": 1, "a": 0},
+            {'"': 1},
+            {},
+            1,
+        ]
+        values = [*map(collection, entities), {"0": Plain()}, {}, None]
+        copies = list(filter(None, (try_copy({"a": value}) for value in values)))
+        for old, new in itertools.product(copies, repeat=2):
+            self.assert_client_follows(*old, *new)
+
+    @given(
+        st.sampled_from([Plain, Record, lambda a, b: {"a": a, "b": b}]), st.lists(ROW_EDITS, min_size=3, max_size=10)
+    )
+    def test_entities_come_change_and_go(self, kind, edits):
+        entities = {str(number): kind(0, 1) for number in range(TABLE_ROWS_MIN + 1)}
+        history = [try_copy({"all": entities})]
+        for key, action, value in edits:
+            if action == "delete":
+                entities.pop(key, None)
+            elif action == "move":
+                entities[key] = entities.pop(key, value)
+            else:
+                entities[key] = kind(value, 1)
+            current = try_copy({"all": entities})
+            if current is not None:
+                history.append(current)
+                for earlier in history:
+                    self.assert_client_follows(*earlier, *current)
+
+    def test_each_base_gets_only_its_own_changes(self):
+        state = {"all": {str(number): Plain() for number in range(20)}}
+        first = to_json_state(state)
+        state["all"]["3"].a = 1
+        del state["all"]["4"]
+        second = to_json_state(state)
+        state["all"]["5"].b = 2
+        state["all"]["new"] = Plain(None)
+        third = to_json_state(state)
+
+        latest = {"5": {"b": 2}, "new": {"a": None, "b": 0}}
+        self.assertEqual(changes(first, third), [{"all": {"3": {"a": 1}, **latest}}, [["all", "4"]]])
+        self.assertEqual(changes(second, third), [{"all": latest}, []])
+        self.assertEqual(changes(to_json_state(state), third), [{}, []])
+
+    def test_table_does_not_follow_later_changes(self):
+        entity = Plain(1, [2])
+        copy = to_json_state({"all": collection(entity)})
+        entity.a = 3
+        entity.b.clear()
+        self.assertEqual(as_json(copy), {"all": collection({"a": 1, "b": [2]})})
+
+    def test_nesting_counts_the_lists_in_a_table(self):
+        for cell, depth in ((1, 3), ([1], 4), ([{"a": 1}], 5)):
+            copy = to_json_state({"all": collection(Plain(cell))})
+            self.assertEqual([is_nested_within(copy, depth - 1), is_nested_within(copy, depth)], [False, True])

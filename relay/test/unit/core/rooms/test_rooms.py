@@ -14,6 +14,7 @@ from relay import errors
 from relay.client.room_snapshots import SnapshotBuffer
 from relay.config.auth import Permit
 from relay.core.rooms.room_types import RoomTypes
+from relay.core.rooms.state_deltas import compute_delta
 from relay.rooms import Grid, Member, Room
 from relay.test.support.fixtures.rooms import Game, RoomCase
 from relay.wire import kinds
@@ -24,7 +25,6 @@ from relay.wire.rooms import (
     Reassembler,
     StateUpdate,
     apply_delta,
-    compute_delta,
     pieces,
 )
 
