@@ -25,6 +25,21 @@ MODULES: Final = (
     "relay.core.rooms.state_deltas",
     "relay.core.rooms.state_tables",
     "relay.core.rooms.states",
+    # Handlers.
+    "relay.app.application",
+    "relay.app.arguments",
+    "relay.app.providers",
+    "relay.hosting.call_timing",
+    "relay.hosting.entry",
+    "relay.hosting.limits",
+    # HTTP, and publishing through it.
+    "relay.admin.rest.plain_publish",
+    "relay.http._cached_headers",
+    "relay.http.connection",
+    "relay.http.exchange",
+    "relay.http.head",
+    "relay.http.request",
+    "relay.util.timer_wheel",
 )
 
 

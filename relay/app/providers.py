@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from zope.interface import classImplements
@@ -67,11 +66,13 @@ class Method:
         self.plain_class = self.result_type if is_model_class(self.result_type) else None
         """The result's model. ``result_type`` is never awaitable, and asking an instance whether it is takes 2 us."""
 
-    def type_warnings(self) -> Iterator[str]:
-        """Yield a warning for each annotation that is probably a mistake."""
+    def type_warnings(self) -> list[str]:
+        """Return a warning for each annotation that is probably a mistake."""
+        warnings: list[str] = []
         for parameter in self.arguments.parameters:
-            yield from (f"{self.where}: {warning}" for warning in parameter_warnings(parameter))
-        yield from (f"{self.where}: {warning}" for warning in result_warnings(self.result_type))
+            warnings += parameter_warnings(parameter)
+        warnings += result_warnings(self.result_type)
+        return [f"{self.where}: {warning}" for warning in warnings]
 
     def annotation_gaps(self) -> list[str]:
         """Describe each check or filter that the annotations declare, and that relay cannot apply."""
