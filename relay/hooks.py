@@ -468,6 +468,9 @@ def _replace(message: Message, replacement: Message | None) -> Message:
     """Return the message with which to continue after a hook. One with a new body keeps no copy of the old one."""
     if replacement is None:
         return message
+    body: object = replacement.body
+    if isinstance(body, bytearray | memoryview):  # Compiled code takes nothing but ``bytes``.
+        replacement = structs.replace(replacement, body=bytes(body))
     if replacement.fields is None or replacement.body == message.body:
         return replacement
     fields = without_original(replacement.fields)

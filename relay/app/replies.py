@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Buffer
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -52,9 +52,16 @@ def send_reply(answer: IResponder, result: Any, codec: int, more: bool = False) 
     """Encode ``result`` to suit a caller that has used ``codec``, and send it."""
     if isinstance(result, Reply):
         fields = {kinds.METADATA: result.metadata} if result.metadata else None
-        answer.reply(result.body, result.codec, more, fields)
+        answer.reply(_bytes_of(result.body), result.codec, more, fields)
     else:
         answer.reply(*encode(result, codec), more)
+
+
+def _bytes_of(body: object) -> bytes:
+    """Return the body of a ``Reply`` as exactly ``bytes``, since compiled code takes nothing else."""
+    if not isinstance(body, Buffer):
+        raise TypeError(f"the body of a Reply must be bytes, not {type(body).__name__}; encode it first")
+    return bytes(body)
 
 
 async def stream_replies(

@@ -58,6 +58,12 @@ class Bodies:
     def maybe(self, x: int | None = None) -> int | None:
         return x
 
+    def mutable_reply(self) -> Reply:
+        return Reply(bytearray(b"\x01"))
+
+    def text_reply(self) -> Reply:
+        return Reply("text")
+
     def reply(self) -> Reply:
         return Reply(b"\x01", kinds.CBOR, {"k": "v"})
 
@@ -147,6 +153,15 @@ class BodyTests(AppTestCase):
         answer = self.call("reply")
         self.assertEqual(answer.replies, [(b"\x01", kinds.CBOR, False)])
         self.assertEqual(answer.fields, [{kinds.METADATA: {"k": "v"}}])
+
+    def test_reply_with_a_bytearray_is_sent_as_bytes(self):
+        [(body, _, _)] = self.call("mutable_reply").replies
+        self.assertEqual((type(body), body), (bytes, b"\x01"))
+
+    def test_reply_with_a_text_is_reported(self):
+        self.assertIsInstance(self.call("text_reply").error, InternalError)
+        [failure] = self.flushLoggedErrors(TypeError)
+        self.assertEqual(str(failure.value), "the body of a Reply must be bytes, not str; encode it first")
 
     def test_unencodable_result_is_internal_error(self):
         self.assertIsInstance(self.call("unwritable").error, InternalError)

@@ -461,6 +461,11 @@ class OriginalPayloadTests(SynchronousTestCase):
         replacement.callback(structs.replace(sent, body=b"****"))
         self.assertEqual(self.successResultOf(result).fields, {})
 
+    def test_replacement_with_a_bytearray_gets_bytes(self):
+        plugin = Plugin(before_publish=lambda session, sent: structs.replace(sent, body=bytearray(b"****")))
+        result = Hooks(Clock(), plugins=[plugin]).before_publish(FakeSession(), message("darn"))
+        self.assertEqual((type(result.body), result.body), (bytes, b"****"))
+
     def test_hook_that_follows_one_that_waits(self):
         waiting = Deferred()
         plugins = [Plugin("first", before_publish=lambda session, message: waiting), Plugin(before_publish=mask)]
