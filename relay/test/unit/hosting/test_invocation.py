@@ -96,8 +96,20 @@ class CancellationTests(InvocationCase):
     def test_entry_with_a_context_of_its_own_leaves_no_reference_cycle(self):
         gc.disable()
         self.addCleanup(gc.enable)
-        entry = weakref.ref(Entry(self.host, "shop", ErrorKind.CALLBACK, "news", context=copy_context()))
-        self.assertIsNone(entry())
+        context = weakref.ref(Entry(self.host, "shop", ErrorKind.CALLBACK, "news", context=copy_context()).base_context)
+        self.assertIsNone(context())
+
+    def test_task_that_is_cancelled_before_it_starts_reaches_its_first_await(self):
+        async def work():
+            self.events.append("started")
+            await Deferred()
+
+        invocation = Entry(self.host, "shop", ErrorKind.TASK, "work", loop=self.clock.loop).start(work)
+        invocation.cancel()
+        self.assertEqual(self.events, [])
+        self.clock.advance(0)
+        self.failureResultOf(invocation, CancelledError)
+        self.assertEqual(self.events, ["started"])
 
 
 class WrappedCancellationTests(CancellationTests):
@@ -106,6 +118,15 @@ class WrappedCancellationTests(CancellationTests):
     def setUp(self):
         super().setUp()
         wrap_tasks(self.clock.loop)
+
+
+class TaskTests(InvocationCase):
+    def test_task_that_never_waits_finishes_in_the_iteration_in_which_it_starts(self):
+        invocation = Entry(self.host, "shop", ErrorKind.TASK, "work", loop=self.clock.loop).start(lambda: "result")
+        invocation.addCallback(self.events.append)
+        self.clock.loop.call_soon(self.events.append, "next callback")
+        self.clock.advance(0)
+        self.assertEqual(self.events, ["result", "next callback"])
 
 
 class ThreadTests(InvocationCase):
