@@ -20,6 +20,8 @@ MODULES: Final = (
     # The core.
     "relay.core.metrics",
     "relay.util.token_bucket",
+    # TLS.
+    "relay.protocols.record_layer",
     # The states of game rooms.
     "relay.core.rooms.snapshots",
     "relay.core.rooms.state_deltas",

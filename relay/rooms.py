@@ -290,7 +290,7 @@ class Grid:
         """Return the entries within ``radius`` of the point (x, y)."""
         column = x // self._width
         row = y // self._width
-        radius_squared = self._radius**2
+        radius_squared = self._radius * self._radius
 
         nearby: dict[Any, Any] = {}
         for cell_column in (column - 1, column, column + 1):
@@ -299,6 +299,8 @@ class Grid:
                 if cell is None:
                     continue
                 for thing_x, thing_y, key in cell:
-                    if (thing_x - x) ** 2 + (thing_y - y) ** 2 <= radius_squared:
+                    dx = thing_x - x
+                    dy = thing_y - y
+                    if dx * dx + dy * dy <= radius_squared:
                         nearby[key] = self._things[key]
         return nearby

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET
 
-from relay.core.rooms.state_tables import SCALARS, Table
+from relay.core.rooms.state_tables import SCALARS, Path, Table
 from relay.wire.rooms import State
 
 _CONTAINERS: Final = frozenset((dict, list, tuple, Table))
@@ -20,7 +20,7 @@ def values_differ(old: Any, new: Any) -> bool:
     if old is new:
         return False
     if type(old) is Table or type(new) is Table:
-        gone: list[tuple[str, ...]] = []
+        gone: list[Path] = []
         return bool(compute_delta({"": old}, {"": new}, gone) or gone)
     if old == new:
         return _booleans_differ(old, new)
@@ -31,9 +31,7 @@ def values_differ(old: Any, new: Any) -> bool:
     return any(values_differ(old.get(key, UNSET), value) for key, value in new.items())
 
 
-def compute_delta(
-    old: dict[Any, Any], new: dict[Any, Any], gone: list[tuple[str, ...]], path: tuple[str, ...] = ()
-) -> State:
+def compute_delta(old: dict[Any, Any], new: dict[Any, Any], gone: list[Path], path: Path = ()) -> State:
     """Return the delta from ``old`` to ``new``. Paths of deleted keys are added to ``gone``."""
     delta = {}
     added = 0
@@ -45,7 +43,7 @@ def compute_delta(
             added += 1
             delta[key] = value
         elif old_value != value or _booleans_differ(old_value, value):
-            if _is_object(old_value) and _is_object(value):
+            if _is_object(value) and _is_object(old_value):
                 value = _compare_objects(old_value, value, gone, (*path, key))
                 if value is None:
                     continue
@@ -57,17 +55,21 @@ def compute_delta(
 
 
 def is_nested_within(value: Any, depth: int) -> bool:
-    """Return whether the JSON of a copy or a delta has at most ``depth`` levels of objects and arrays."""
-    if type(value) is Table:
-        is_flat = all(map(SCALARS.issuperset, value.types))
-        return depth >= 2 and (is_flat or is_nested_within(value.columns, depth))
-    if type(value) not in _CONTAINERS:
-        return True
+    """Return whether a dictionary, a table or a list has at most ``depth`` levels of objects and arrays as JSON."""
     if depth == 0:
         return False
-
-    items = value.values() if type(value) is dict else value
-    return _CONTAINERS.isdisjoint(map(type, items)) or all(is_nested_within(item, depth - 1) for item in items)
+    if type(value) is dict:
+        for item in value.values():
+            if type(item) in _CONTAINERS and not is_nested_within(item, depth - 1):
+                return False
+    elif type(value) is Table:
+        for path, column, types in zip(value.fields, value.columns, value.types, strict=True):
+            depth_left = depth - len(path)  # The column takes the place of the innermost object.
+            if depth_left <= 0 or not (types <= SCALARS or is_nested_within(column, depth_left)):
+                return False
+    elif not _CONTAINERS.isdisjoint(map(type, value)):
+        return all(type(item) not in _CONTAINERS or is_nested_within(item, depth - 1) for item in value)
+    return True
 
 
 def _is_object(value: object) -> bool:
@@ -90,7 +92,7 @@ def _booleans_differ(old: Any, new: Any) -> bool:
     return any(map(_booleans_differ, old_items, new_items, strict=False))
 
 
-def _compare_objects(old: Any, new: Any, gone: list[tuple[str, ...]], path: tuple[str, ...]) -> State | Table | None:
+def _compare_objects(old: Any, new: Any, gone: list[Path], path: Path) -> State | Table | None:
     """Return the delta between two dictionaries or tables, or None if it is empty."""
     if type(old) is Table and type(new) is Table and old.fields == new.fields:
         return _compare_tables(old, new, gone, path)
@@ -99,7 +101,7 @@ def _compare_objects(old: Any, new: Any, gone: list[tuple[str, ...]], path: tupl
     return compute_delta(old_dict, new_dict, gone, path) or None
 
 
-def _compare_tables(old: Table, new: Table, gone: list[tuple[str, ...]], path: tuple[str, ...]) -> Table | None:
+def _compare_tables(old: Table, new: Table, gone: list[Path], path: Path) -> Table | None:
     if old.keys == new.keys:
         old_columns = old.columns
     else:

@@ -13,16 +13,21 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import astuple
 
-from relay.core.rooms.state_tables import ROW_TYPES_MAX, SCALARS, Table
+from relay.core.rooms.state_tables import ROW_TYPES_MAX, SCALARS, Path, Table
 from relay.wire.bodies import encode_custom
 from relay.wire.rooms import State
 
-TABLE_ROWS_MIN: Final = 8
-"""A dictionary of this size is taken for a collection of entities."""
+COLLECTION_SIZE_MIN: Final = 8
+"""A dictionary of this size is taken for a collection of entities, and is not searched for further ones."""
+TABLE_ROWS_MIN: Final = 32
+"""For a smaller collection, a table costs more than it saves."""
 FIELDS_MAX: Final = 48
 """A struct or a dictionary with more keys is neither searched for collections nor made a row."""
 SEARCH_DEPTH_MAX: Final = 4
-"""How many levels of a state are searched for collections. It also leaves the detection of cycles to msgspec."""
+"""How many levels of a state are searched for collections, and of an entity for fields.
+
+This also leaves the detection of cycles to msgspec.
+"""
 
 
 def to_json_state(state: object) -> State:
@@ -40,7 +45,7 @@ def _convert(value: object) -> Any:
 def _copy(value: Any, depth_left: int) -> object:
     if type(value) in SCALARS:
         return value
-    if type(value) is dict and len(value) >= TABLE_ROWS_MIN:
+    if type(value) is dict and len(value) >= COLLECTION_SIZE_MIN:
         return _copy_collection(value)
     return _copy_fields(value, depth_left)
 
@@ -61,7 +66,10 @@ def _copy_fields(record: Any, depth_left: int) -> object:
 
 
 def _copy_collection(collection: dict[Any, Any]) -> object:
-    """Copy a large dictionary, as a table if its values allow that."""
+    """Copy a collection of entities, as a table if its size and its values allow that."""
+    if len(collection) < TABLE_ROWS_MIN:
+        return _convert(collection)
+
     first = next(iter(collection.values()))
     if _keys_of(first) is not None and _has_string_keys(collection):
         return _tabulate(collection) or _convert(collection)
@@ -72,32 +80,41 @@ def _copy_collection(collection: dict[Any, Any]) -> object:
 
 
 def _tabulate(collection: dict[str, Any]) -> Table | None:
-    """Return a table of ``collection``, or None unless its values are alike and contain no further objects."""
-    keys = list(collection)
-    rows = list(collection.values())
-    fields = _keys_of(rows[0]) if rows else None
-    if not fields or len(fields) > FIELDS_MAX:
-        return None
-    cells = _read_cells(rows, fields)
-    if cells is None:
-        return None
+    """Return a table of ``collection``, or None unless its values have the same fields at every level."""
+    table = Table(list(collection), [], [], [])
+    return table if collection and _add_columns(table, list(collection.values()), ()) else None
 
-    columns = []
-    types = []
-    for position in range(len(fields)):
-        column = cells[position :: len(fields)]
-        column_types = _types_of(column)
-        if not column_types <= SCALARS:
-            # A delta must be able to remove a field that is not set, and to merge an object.
-            if UnsetType in column_types or _keys_of(column[0]) is not None:
-                return None
-            column = _convert(column)
-            column_types = _types_of(column)
-            if dict in column_types:
-                return None
-        columns.append(column)
-        types.append(column_types)
-    return Table(keys, fields, columns, types)
+
+def _add_columns(table: Table, rows: list[Any], path: Path) -> bool:
+    """Add a column for each field of the objects ``rows``, which are at ``path``. Return False if they differ."""
+    keys = _keys_of(rows[0])
+    if not keys or len(keys) > FIELDS_MAX or len(path) == SEARCH_DEPTH_MAX:
+        return False
+    cells = _read_cells(rows, keys)
+    if cells is None:
+        return False
+
+    width = len(keys)
+    return all(_add_column(table, cells[position::width], (*path, key)) for position, key in enumerate(keys))
+
+
+def _add_column(table: Table, column: list[Any], path: Path) -> bool:
+    """Add a copy of ``column``, or the columns of its objects. Return False if a table cannot hold it."""
+    types = _types_of(column)
+    if not types <= SCALARS:
+        if _keys_of(column[0]) is not None:
+            return _add_columns(table, column, path)
+        if UnsetType in types:
+            return False  # The rows do not all have this field.
+        column = _convert(column)
+        types = _types_of(column)
+        if dict in types:
+            return _add_columns(table, column, path)
+
+    table.fields.append(path)
+    table.columns.append(column)
+    table.types.append(types)
+    return True
 
 
 def _read_cells(rows: list[Any], fields: tuple[str, ...]) -> list[object] | None:

@@ -139,7 +139,11 @@ def containers(values):
 
 VALUES = st.recursive(st.sampled_from(SCALARS * 4 + ODDITIES), containers, max_leaves=6)
 EDITS = st.tuples(st.lists(NAMES, max_size=3), NAMES, st.sampled_from(["set", "set", "delete", "move"]), VALUES)
-ROW_EDITS = st.tuples(st.integers(0, 12).map(str), st.sampled_from(["set", "set", "delete", "move"]), VALUES)
+ROW_EDITS = st.tuples(
+    st.integers(TABLE_ROWS_MIN - 4, TABLE_ROWS_MIN + 3).map(str),
+    st.sampled_from(["set", "set", "delete", "move"]),
+    VALUES,
+)
 
 
 def edit(state, path, name, action, value):
@@ -282,7 +286,15 @@ class CopyTests(SynchronousTestCase):
 
 class TableTests(FollowingCase):
     def test_similar_entities_form_a_table(self):
-        for entity in (Plain(1, [2]), Plain(Color.RED), Tagged(), Record(1, 2), {"a": 1}):
+        for entity in (
+            Plain(1, [2]),
+            Plain(Color.RED),
+            Tagged(),
+            Record(1, 2),
+            {"a": 1},
+            Plain(Plain()),
+            Plain(Tagged()),
+        ):
             for key in (str, int):
                 self.assertIsInstance(to_json_state({"all": collection(entity, key)})["all"], Table)
 
@@ -290,6 +302,10 @@ class TableTests(FollowingCase):
         entities = [
             *ENTITIES,
             *map(Plain, ODDITIES),
+            Plain(Plain()),
+            Plain(Plain(False)),
+            Plain({}),
+            nested(6, 1),
             Plain({"a": 1}),
             {"a": 0, "b": 1},
             {"b": 1, "a": 0},
@@ -303,7 +319,8 @@ class TableTests(FollowingCase):
             self.assert_client_follows(*old, *new)
 
     @given(
-        st.sampled_from([Plain, Record, lambda a, b: {"a": a, "b": b}]), st.lists(ROW_EDITS, min_size=3, max_size=10)
+        st.sampled_from([Plain, Record, lambda a, b: Plain(b, Plain(a, Plain(b))), lambda a, b: {"a": a, "b": b}]),
+        st.lists(ROW_EDITS, min_size=3, max_size=10),
     )
     def test_entities_come_change_and_go(self, kind, edits):
         entities = {str(number): kind(0, 1) for number in range(TABLE_ROWS_MIN + 1)}
@@ -322,7 +339,7 @@ class TableTests(FollowingCase):
                     self.assert_client_follows(*earlier, *current)
 
     def test_each_base_gets_only_its_own_changes(self):
-        state = {"all": {str(number): Plain() for number in range(20)}}
+        state = {"all": {str(number): Plain() for number in range(TABLE_ROWS_MIN + 1)}}
         first = to_json_state(state)
         state["all"]["3"].a = 1
         del state["all"]["4"]
@@ -336,6 +353,18 @@ class TableTests(FollowingCase):
         self.assertEqual(changes(second, third), [{"all": latest}, []])
         self.assertEqual(changes(to_json_state(state), third), [{}, []])
 
+    def test_delta_has_only_the_changed_fields_of_nested_objects(self):
+        state = {"all": {str(number): Plain(Plain()) for number in range(TABLE_ROWS_MIN)}}
+        old = to_json_state(state)
+        state["all"]["1"].a.b = 1
+        state["all"]["2"].b = 2
+        self.assertEqual(changes(old, to_json_state(state)), [{"all": {"1": {"a": {"b": 1}}, "2": {"b": 2}}}, []])
+
+    def test_cyclic_entity_is_refused(self):
+        entity = Plain()
+        entity.a = entity
+        self.assertRaises(RecursionError, to_json_state, {"all": collection(entity)})
+
     def test_table_does_not_follow_later_changes(self):
         entity = Plain(1, [2])
         copy = to_json_state({"all": collection(entity)})
@@ -344,6 +373,6 @@ class TableTests(FollowingCase):
         self.assertEqual(as_json(copy), {"all": collection({"a": 1, "b": [2]})})
 
     def test_nesting_counts_the_lists_in_a_table(self):
-        for cell, depth in ((1, 3), ([1], 4), ([{"a": 1}], 5)):
+        for cell, depth in ((1, 3), (Plain(), 4), (Plain([1]), 5), ([1], 4), ([{"a": 1}], 5)):
             copy = to_json_state({"all": collection(Plain(cell))})
             self.assertEqual([is_nested_within(copy, depth - 1), is_nested_within(copy, depth)], [False, True])
