@@ -24,10 +24,9 @@ from typing import Any, Final
 
 import attrs
 from twisted.internet.task import Clock
-from zope.interface import implementer
 
 from relay.bench.measurement import Measurement
-from relay.config import ChannelRule, Config
+from relay.config import ChannelRule, Config, Slow
 from relay.config.auth import EVERYTHING
 from relay.config.history import ChannelHistory
 from relay.core.hub import Hub
@@ -35,8 +34,9 @@ from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.router import Router
 from relay.core.sessions.admission import ConnectionAdmission
+from relay.core.sessions.base_peer import BasePeer
 from relay.core.sessions.manager import SessionManager
-from relay.core.sessions.send_buffer import Flusher
+from relay.core.sessions.send_buffer import Flusher, SendBuffer
 from relay.core.stores import Stores, local_histories
 from relay.hooks import Hooks
 from relay.interfaces import IPeer
@@ -46,6 +46,7 @@ from relay.wire.binary import encode_stream
 from relay.wire.contracts import BINARY_STREAM
 from relay.wire.handshake import Hello, SubscribeOptions, write
 from relay.wire.message import Message
+from relay.wire.runs import alone
 
 COST_US_MAX: Final = 1.5
 PLAIN_RATIO_MAX: Final = 1.05
@@ -57,50 +58,31 @@ BATCH_SIZE: Final = 2000
 PAYLOAD: Final = 200
 
 
-@implementer(IPeer)
-class Sink:
-    """A fake peer that counts and discards all frames."""
+class Sink(BasePeer):
+    """A peer that counts and discards all frames."""
 
-    transport = "memory"
-    dialect = "relay.binary"
-    encoding = BINARY_STREAM
-    encode: Any = staticmethod(encode_stream)
-    machine: Any = None
-    listener = "bench"
-    address = certificate = key = ""
-    local = True
-    apart = 0
-    loose: Any = None
-
-    def __init__(self) -> None:
+    def __init__(self, flusher: Flusher) -> None:
+        outbox = SendBuffer(flusher, len, Slow(), lambda: None)
+        super().__init__("memory", "relay.binary", BINARY_STREAM, encode_stream, outbox)
+        self.listener = "bench"
+        self.local = True
         self.frames = 0
+
+    def takes_runs(self) -> bool:
+        """Return False, so that each frame is counted."""
+        return False
 
     def send(self, frame: bytes, key: str | None = None, flags: int = 0) -> None:
         """Count the frame and discard it."""
         self.frames += 1
 
-    async def challenge(self, question: Any) -> Any:
-        """Do nothing; the benchmark sends no challenges."""
-
-    def hung_up(self) -> bool:
-        """Return False, because this peer has no socket."""
-        return False
-
-    def queued_bytes(self) -> int:
-        """Return 0, because nothing is ever buffered."""
-        return 0
-
-    def unsent(self) -> int:
-        """Return 0, because nothing is ever buffered."""
-        return 0
-
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], bytes]) -> None:
         """Do nothing; this peer never overflows."""
 
-    def pause(self, reason: str) -> None:
+    def pause(self, why: str) -> None:
         """Ignore the request to pause reading."""
 
-    def resume(self, reason: str) -> None:
+    def resume(self, why: str) -> None:
         """Ignore the request to resume reading."""
 
     def close(self, reason: int, text: str = "") -> None:
@@ -126,8 +108,8 @@ class Node:
 
     def guest(self, user: str) -> Any:
         """Open a non-resumable session and return its connection."""
-        connection = self.gate.connected(Sink())
-        connection.receive(write(kinds.HELLO, Hello(user=user)))
+        connection = self.gate.connected(Sink(self.hub.flusher))
+        connection.receive_run(alone(write(kinds.HELLO, Hello(user=user))))
         return connection
 
     def join(self, name: str, members: int) -> None:

@@ -27,6 +27,7 @@ Modules:
     fan_out                       spreads the deliveries from links and stores over reactor iterations
     realm, realm_limits           one tenant's users, channels and procedures, and its limits
     router, frame_order           dispatch of incoming frames, in order
+    run_policy                    which consecutive frames may be handled together
     turns                         ends a client's turn when its time is up
     identity, permissions         who a session is and what it may do
     authorization                 the one place that decides whether an action is allowed

@@ -486,7 +486,7 @@ def permissions_for(permit: Permit, user: str) -> Permissions:
 def backend_permissions(permit: Permit, user: str) -> Permissions:
     """Compile ``permit`` for a session that never has a budget, such as that of an API key.
 
-    The C fast path sees only the compiled rules, so this keeps the session on it. The permit itself stays as it is.
+    The exemption is added to the compiled rules only, so the permit still equals the configured one.
     """
     permissions = Permissions(permit, user)
     permissions.rules = permissions.rules | {"unmetered": _shared_rule(("**",))}

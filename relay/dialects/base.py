@@ -26,6 +26,7 @@ from relay.errors import RelayError, RemoteProtocolError, Unsupported
 from relay.wire import kinds
 from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST
 from relay.wire.message import Message
+from relay.wire.runs import Run
 from relay.wire.size_limits import FIRST_FRAME_LIMIT
 
 ENCODINGS_FROM: Final = 8
@@ -230,6 +231,20 @@ class BirthReporter:
 
     def watch_birth(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` once the client has published on the channel of its will."""
+        raise NotImplementedError
+
+
+class RunReader:
+    """A mixin for a ``DialectProtocol`` whose ``receive`` is a generator, and whose messages can form runs."""
+
+    __slots__ = ()
+
+    def extend_run(self, run: Run) -> None:
+        """Append the next messages that have the same header to ``run``, which holds the one last yielded."""
+        raise NotImplementedError
+
+    def has_stopped_reading(self) -> bool:
+        """Return whether the rest of the input is ignored, so that the core must not get the rest of a run either."""
         raise NotImplementedError
 
 

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any
 from zope.interface import Interface
 
 from relay.interfaces.typed import Attribute, TypedInterface, ZopeInterface
+from relay.wire.runs import Run
 
 if TYPE_CHECKING:
+    from relay.core.sessions.base_peer import BasePeer
     from relay.dialects.base import DialectProtocol
     from relay.errors import RelayError
     from relay.wire.contracts import Frame
@@ -50,9 +52,7 @@ class IPeer(TypedInterface, metaclass=ZopeInterface):
 
         Some frames should be dropped if they wait too long for a slow client. These are frames that have a conflation
         ``key``, frames that have an expiry time, and frames that are marked as droppable. A frame can no longer be
-        dropped once it has reached a lower-level buffer, such as the socket's. If a peer is able to keep those buffers
-        small, it should provide a method ``freshen()`` that shrinks them, and an attribute ``fresh`` that is False
-        until that method has run. The core calls ``freshen()`` before it first sends a frame that may be dropped.
+        dropped once it has reached a lower-level buffer, such as the socket's.
 
         Args:
             key: Conflation key. If the peer is slow, only the newest frame with this key is sent.
@@ -108,8 +108,11 @@ class IConnection(Interface):
 
     heard: bool = Attribute("Set by the transport on activity other than a message, and reset by the core.")
 
-    def receive(message: Message) -> None:
-        """Handle a decoded message, in arrival order. Invalid input from the peer never makes this raise."""
+    def run_length(run: Run) -> int:
+        """Return how many of the first messages of ``run`` may be passed to ``receive_run`` together."""
+
+    def receive_run(run: Run) -> None:
+        """Handle decoded messages, in arrival order. Invalid input from the peer never makes this raise."""
 
     def failed(error: RelayError) -> None:
         """Report invalid input. The core sends a goodbye frame and closes the connection."""
@@ -127,5 +130,5 @@ class IAdmission(Interface):
         Return 0 to accept the connection, or a close reason to refuse it.
         """
 
-    def connected(peer: IPeer) -> IConnection:
+    def connected(peer: BasePeer) -> IConnection:
         """Register a new connection and start its handshake timeout. Return the object that receives its input."""

@@ -18,12 +18,16 @@ class TokenBucket:
         self._tokens = depth
         self._at = now
 
+    def balance(self, now: float) -> float:
+        """Return the number of tokens that are available."""
+        return min(self.depth, self._tokens + (now - self._at) * self.rate)
+
     def take(self, amount: float, now: float) -> float:
         """Remove ``amount`` tokens, and return how many seconds the caller should wait.
 
         That is the time until the balance is back at zero, or 0.0 if there were enough tokens.
         """
-        tokens = min(self.depth, self._tokens + (now - self._at) * self.rate) - amount
+        tokens = self.balance(now) - amount
         self._tokens = tokens
         self._at = now
         return 0.0 if tokens >= 0 else -tokens / self.rate

@@ -1,8 +1,7 @@
 """Encodes and decodes the binary form of relay's protocol.
 
 ``docs/reference/protocol.md`` section 2 specifies it. A frame consists of a 12-byte header, a name, a field section and
-a body. On a byte stream, a 4-byte length precedes each frame. A single 16-byte ``Struct`` reads both the length and the
-header::
+a body. On a byte stream, a 4-byte length precedes each frame::
 
     length u32 | kind u8 · codec u8 · flags u16 · seq u32 · name_bytes u8 · reserved u8 · field_bytes u16
                | name · fields · body
@@ -17,17 +16,18 @@ receiver then rejects that message with ``Unsupported``.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
 from struct import Struct
 from struct import error as struct_error
 from typing import Any, Final
 
 from relay.errors import BadBody, BadName, FrameTooLarge, RelayError, RemoteProtocolError
 from relay.wire import kinds
+from relay.wire.frame_decoder import FrameDecoder
 from relay.wire.kinds import CRITICAL_FIELD, CRITICAL_FLAGS, FIELDS, FILTERS_MAX, OFF_WIRE, OUTCOMES, PREFACE, REFUSE
 from relay.wire.message import Fields, Message, Sender
+from relay.wire.runs import Run, alone
 from relay.wire.size_limits import FIRST_FRAME_LIMIT, describe_excess
-from relay.wire.websocket import BINARY, server_frame
+from relay.wire.websocket import BINARY, server_frame, server_head
 
 HEADER_BYTES: Final = 12
 LENGTH_BYTES: Final = 4
@@ -40,16 +40,19 @@ _ENCODE_ERRORS: Final = (struct_error, ValueError, TypeError, AttributeError, Ov
 """The exceptions that a field writer raises for a value of the wrong type or range."""
 
 _FRAME_HEADER: Final = Struct(">BBHIBBH")
-_STREAM_HEADER: Final = Struct(">IBBHIBBH")
 _FIELD_HEADER: Final = Struct(">BH")
 _FIELD_HEADER_BYTES: Final = 3
 _FIELD_NUMBER_MASK: Final = 0x7F  # Removes the CRITICAL_FIELD bit.
 _KIND_FLAGS_SEQ: Final = Struct(">BxHI")
 _STREAM_HEADER_BYTES: Final = LENGTH_BYTES + HEADER_BYTES
+_SEQ_START: Final = 4
+_SEQ_END: Final = 8
 _SENDER_FIELDS: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
 
 
 # --- fields: one reader and one writer per type -------------------------------------------------------------------
+
+# A writer's value may come from a plugin, and so may have any type.
 
 
 def _read_uint(value: bytes) -> int:
@@ -58,17 +61,19 @@ def _read_uint(value: bytes) -> int:
     return int.from_bytes(value)
 
 
-def _write_uint(value: int) -> bytes:
-    if value >> 64:
+def _write_uint(value: Any) -> bytes:
+    if not isinstance(value, int):
+        raise TypeError("an integer expected")
+    if value < 0 or value.bit_length() > 64:
         raise OverflowError(value)
-    return value.to_bytes((value.bit_length() + 7) // 8 or 1)
+    return value.to_bytes((value.bit_length() + 7) // 8 or 1, "big")
 
 
 def _read_bytes(value: bytes) -> bytes:
     return value
 
 
-def _write_bytes(value: bytes) -> bytes:
+def _write_bytes(value: Any) -> bytes:
     if not isinstance(value, bytes):
         raise TypeError("bytes expected")
     return value
@@ -80,7 +85,7 @@ def _read_present(value: bytes) -> bool:
     return True
 
 
-def _write_present(value: bool) -> bytes:
+def _write_present(value: Any) -> bytes:
     if value is not True:
         raise ValueError("True expected")
     return b""
@@ -92,7 +97,7 @@ def _read_outcome(value: bytes) -> str:
     return OUTCOMES[value[0]]
 
 
-def _write_outcome(value: str) -> bytes:
+def _write_outcome(value: Any) -> bytes:
     return bytes((OUTCOMES.index(value),))
 
 
@@ -102,7 +107,7 @@ def _read_filters(value: bytes) -> tuple[int, ...]:
     return tuple(value)
 
 
-def _write_filters(value: tuple[int, ...]) -> bytes:
+def _write_filters(value: Any) -> bytes:
     if len(value) > FILTERS_MAX:
         raise ValueError("too many filters")
     return bytes(value)
@@ -129,7 +134,7 @@ def _read_map(value: bytes) -> dict[str, str]:
     return entries
 
 
-def _write_map(value: dict[str, str]) -> bytes:
+def _write_map(value: Any) -> bytes:
     parts = []
     for key, text in value.items():
         raw_key = key.encode()
@@ -153,38 +158,7 @@ _READERS: Final = {number: _BY_TYPE[type_][0] for number, (_, type_) in FIELDS.i
 _READERS.update({number | CRITICAL_FIELD: reader for number, reader in list(_READERS.items())})
 
 
-def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
-    """Return a function that encodes a whole field: number, length and value."""
-    write = _BY_TYPE[type_][1]
-    if type_ != "uint":
-
-        def write_field(value: Any) -> bytes:
-            raw = write(value)
-            return _FIELD_HEADER.pack(number, len(raw)) + raw
-
-        return write_field
-
-    # Precomputed headers save a ``pack`` call per integer field. Every event or reply with an offset has one.
-    header_by_size = [_FIELD_HEADER.pack(number, size) for size in range(9)]
-
-    def write_number(value: int) -> bytes:
-        size = (value.bit_length() + 7) >> 3 or 1
-        if size > 8:
-            raise OverflowError(value)
-        return header_by_size[size] + value.to_bytes(size)
-
-    return write_number
-
-
-_WRITERS: Final = {number: _field_writer(number, type_) for number, (_, type_) in FIELDS.items()}
-
-
-_write_epoch: Final = lru_cache(maxsize=256)(_WRITERS[kinds.EPOCH])
-"""Encodes the epoch field, which identifies a channel's history.
-
-The result is cached, because all of a channel's events and publish replies carry the same epoch.
-"""
-_write_offset: Final = _WRITERS[kinds.OFFSET]
+_WRITERS: Final = {number: _BY_TYPE[type_][1] for number, (_, type_) in FIELDS.items()}
 
 
 def _read_fields(data: bytes, offset: int, end: int) -> Fields:
@@ -243,7 +217,9 @@ def write_fields(fields: Fields, stamped: bool = False) -> bytes:
             # The server's stamp replaces any from_... fields that the client set.
             if number in OFF_WIRE or (stamped and number in _SENDER_FIELDS):
                 continue
-            parts.append(_WRITERS[number](value))
+            encoded = _WRITERS[number](value)
+            parts.append(_FIELD_HEADER.pack(number, len(encoded)))
+            parts.append(encoded)
     except KeyError:
         raise BadBody(f"there is no field {number}") from None
     except _ENCODE_ERRORS as error:
@@ -265,15 +241,6 @@ def _encode_section(fields: Fields | None, sender: Sender | None) -> bytes:
     section = b"" if sender is None else sender.binary
     if not fields:
         return section
-
-    # Fast path: an event or reply on a channel with history.
-    if kinds.EPOCH in fields and len(fields) - (kinds.REACHED in fields) == 2 and kinds.OFFSET in fields:
-        try:
-            if kinds.REACHED in fields:
-                section += _WRITERS[kinds.REACHED](fields[kinds.REACHED])
-            return section + _write_offset(fields[kinds.OFFSET]) + _write_epoch(fields[kinds.EPOCH])
-        except _ENCODE_ERRORS:
-            pass  # write_fields reports which field is invalid
     return section + write_fields(fields, sender is not None)
 
 
@@ -291,11 +258,8 @@ def _encoding_error(message: Message, error: Exception) -> RelayError:
     return BadBody(f"a number of the header is out of range: {error}")
 
 
-def encode_frame(message: Message) -> bytes:
-    """Encode ``message`` without a length prefix, for a WebSocket message or a datagram.
-
-    Raises ``BadName`` or ``BadBody`` if it cannot be encoded.
-    """
+def _encode_head(message: Message) -> bytes:
+    """Encode all of a frame that precedes its body."""
     fields = message.fields
     sender = message.sender
     try:
@@ -304,7 +268,15 @@ def encode_frame(message: Message) -> bytes:
         header = _FRAME_HEADER.pack(message.kind, message.codec, message.flags, message.seq, len(name), 0, len(section))
     except (struct_error, UnicodeEncodeError) as error:
         raise _encoding_error(message, error) from None
-    return b"".join((header, name, section, message.body))
+    return header + name + section
+
+
+def encode_frame(message: Message) -> bytes:
+    """Encode ``message`` without a length prefix, for a WebSocket message or a datagram.
+
+    Raises ``BadName`` or ``BadBody`` if it cannot be encoded.
+    """
+    return _encode_head(message) + message.body
 
 
 def encode_websocket(message: Message) -> bytes:
@@ -319,35 +291,35 @@ def join_frame(kind: int, name: bytes, body: bytes, codec: int, flags: int, sect
 
 def encode_stream(message: Message) -> bytes:
     """Encode ``message`` with a length prefix. Raises ``BadName`` or ``BadBody``."""
-    sender = message.sender
-    fields = message.fields
-    has_no_fields = fields is None and sender is None
-    try:
-        name = message.name.encode()
-        body = message.body
-        name_bytes = len(name)
-        if has_no_fields:
-            # Fast path. Length and header are packed in one call, because two cost 100 ns more.
-            header = _STREAM_HEADER.pack(
-                HEADER_BYTES + name_bytes + len(body),
-                message.kind,
-                message.codec,
-                message.flags,
-                message.seq,
-                name_bytes,
-                0,
-                0,
-            )
-            return b"".join((header, name, body))
+    head = _encode_head(message)
+    body = message.body
+    return b"".join((_encode_length(len(head) + len(body)), head, body))
 
-        section = _encode_section(fields, sender)
-        length = HEADER_BYTES + name_bytes + len(section) + len(body)
-        header = _STREAM_HEADER.pack(
-            length, message.kind, message.codec, message.flags, message.seq, name_bytes, 0, len(section)
-        )
-    except (struct_error, UnicodeEncodeError) as error:
-        raise _encoding_error(message, error) from None
-    return b"".join((header, name, section, body))
+
+def encode_binary_run(run: Run, in_websocket: bool) -> bytes:
+    """Encode a run as consecutive frames, each in a WebSocket frame or else with a length prefix.
+
+    Raises ``BadName`` or ``BadBody``.
+    """
+    head = _encode_head(run.first)
+    has_seqs = run.count > 1 and run.seqs[0] != 0
+    before_seq = head[:_SEQ_START] if has_seqs else head
+    after_seq = head[_SEQ_END:] if has_seqs else b""
+    parts: list[bytes] = []
+    for index in range(run.count):
+        body = run.bodies[index]
+        size = len(head) + len(body)
+        parts.append(server_head(BINARY, size) if in_websocket else _encode_length(size))
+        parts.append(before_seq)
+        if has_seqs:
+            parts.append(run.seqs[index].to_bytes(_SEQ_END - _SEQ_START, "big"))
+            parts.append(after_seq)
+        parts.append(body)
+    return b"".join(parts)
+
+
+def _encode_length(size: int) -> bytes:
+    return size.to_bytes(LENGTH_BYTES, "big")
 
 
 # --- decoding -----------------------------------------------------------------------------------------------------
@@ -385,6 +357,35 @@ def decode_frame(data: bytes, start: int = 0, end: int | None = None) -> Message
     return Message(kind, name, data[body_start:end], codec, flags, seq, fields)
 
 
+def read_binary_run(frames: list[bytes], start: int, frame_bytes_max: int) -> Run:
+    """Decode ``frames[start]``, and the following frames for as long as they repeat its header byte for byte.
+
+    Such a frame means the same, so its header need not be decoded. Raises ``RemoteProtocolError`` for the first frame.
+    """
+    frame = frames[start]
+    run = alone(decode_frame(frame))
+    if start + 1 == len(frames):
+        return run
+
+    head_bytes = len(frame) - run.body_bytes
+    has_seqs = run.seqs[0] != 0
+    before_seq = frame[:_SEQ_START] if has_seqs else frame[:head_bytes]
+    after_seq = frame[_SEQ_END:head_bytes]
+    for index in range(start + 1, len(frames)):
+        frame = frames[index]
+        if run.is_full() or not head_bytes <= len(frame) <= frame_bytes_max or not frame.startswith(before_seq):
+            break
+        seq = _read_uint32(frame, _SEQ_START)
+        if has_seqs and (not seq or frame[_SEQ_END:head_bytes] != after_seq):
+            break
+        run.append(frame[head_bytes:], seq)
+    return run
+
+
+def _read_uint32(data: bytes, offset: int) -> int:
+    return data[offset] << 24 | data[offset + 1] << 16 | data[offset + 2] << 8 | data[offset + 3]
+
+
 def frame_name(frame: bytes) -> str:
     """Return the name in a frame that may be malformed, or "" if that cannot be read."""
     if len(frame) < HEADER_BYTES:
@@ -416,14 +417,13 @@ def is_loose_frame(frame: bytes) -> bool:
     return bool(flags & kinds.UNRELIABLE) and not seq and kind >= kinds.SESSION_KIND_MIN
 
 
-class BinaryDecoder:
+class BinaryDecoder(FrameDecoder):
     """Incrementally decodes a byte stream of binary frames into messages.
 
-    It buffers at most one incomplete frame plus the read that completes it. ``frame_bytes_max`` may be raised at any
-    time. Once ``failed`` is set, ``receive`` must not be called again.
+    It buffers at most one incomplete frame plus the read that completes it.
     """
 
-    __slots__ = ("_needed_bytes", "_preface", "failed", "frame_bytes_max", "held", "limit_name")
+    __slots__ = ("_needed_bytes", "_preface", "held")
 
     def __init__(
         self,
@@ -432,45 +432,36 @@ class BinaryDecoder:
         limit_name: str = FIRST_FRAME_LIMIT,
     ) -> None:
         """Create a decoder. Servers pass ``preface=True`` to require that the stream starts with ``PREFACE``."""
-        self.frame_bytes_max = frame_bytes_max
-        self.limit_name = limit_name
-        self.failed: RemoteProtocolError | None = None
+        super().__init__(frame_bytes_max, limit_name)
         self._preface = PREFACE if preface else b""
         self.held = bytearray()  # an incomplete frame, or an incomplete preface
         self._needed_bytes = 0  # bytes to buffer before parsing can make progress
 
-    def receive(self, data: bytes) -> list[Message]:
-        """Return the messages that ``data`` completes, in order. See ``relay.wire.contracts.Dialect``."""
-        messages: list[Message] = []
-        offset = 0
+    def split(self, data: bytes) -> list[bytes]:
+        frames: list[bytes] = []
         if self.held:
-            data = self.joined(data)
-            if not data:
-                return messages
+            if len(self.held) + len(data) < self._needed_bytes:
+                self.held += data
+                return frames
+            data = b"".join((self.held, data))
+            self.held = bytearray()
 
         try:
-            if self._preface:
-                offset = self._skip_preface(data)
+            offset = self._skip_preface(data) if self._preface else 0
             if not self._preface:
-                offset = self._parse(data, offset, messages)
+                offset = self._take_frames(data, offset, frames)
         except RemoteProtocolError as error:
             self.failed = error
         else:
             if offset < len(data):
                 self.held += memoryview(data)[offset:]
-        return messages
+        return frames
 
-    def joined(self, data: bytes) -> bytes:
-        """Append ``data`` to the buffer, and return the buffered bytes once there are enough to continue parsing.
+    def decode(self, frame: bytes) -> Message:
+        return decode_frame(frame)
 
-        The buffer is then emptied. Until then, the result is b"".
-        """
-        if len(self.held) + len(data) < self._needed_bytes:
-            self.held += data
-            return b""
-        data = b"".join((self.held, data))
-        self.held = bytearray()
-        return data
+    def read_run(self, frames: list[bytes], start: int) -> Run:
+        return read_binary_run(frames, start, self.frame_bytes_max)
 
     def _skip_preface(self, data: bytes) -> int:
         size = len(self._preface)
@@ -482,44 +473,30 @@ class BinaryDecoder:
         self._preface = b""
         return size
 
-    def _parse(self, data: bytes, offset: int, messages: list[Message]) -> int:
-        """Append the complete frames in ``data[offset:]`` to ``messages``, and return the offset of the remainder."""
+    def _take_frames(self, data: bytes, offset: int, frames: list[bytes]) -> int:
+        """Append the complete frames in ``data[offset:]`` to ``frames``, and return the offset of the remainder."""
         size = len(data)
-        last_header_offset = size - _STREAM_HEADER_BYTES
-        length_max = self.frame_bytes_max
-        unpack = _STREAM_HEADER.unpack_from
-        append = messages.append
-
-        while offset <= last_header_offset:
-            length, kind, codec, flags, seq, name_bytes, _, field_bytes = unpack(data, offset)
-            name_start = offset + _STREAM_HEADER_BYTES
-            name_end = name_start + name_bytes
-            end = offset + LENGTH_BYTES + length
-            if length > length_max or name_end + field_bytes > end:
-                self._check_length(length)
-                raise RemoteProtocolError("name and fields are longer than the frame")
-            if end > size:
-                self._needed_bytes = LENGTH_BYTES + length
+        while offset + LENGTH_BYTES <= size:
+            length = _read_uint32(data, offset)
+            self._check_length(length)
+            start = offset + LENGTH_BYTES
+            if start + length > size:
+                self._await_frame(data, start, length)
                 return offset
-
-            if field_bytes or flags > 0xFF:
-                append(decode_frame(data, offset + LENGTH_BYTES, end))
-            else:
-                # Fast path: no fields and no critical flags, which is most of the traffic.
-                try:
-                    name = data[name_start:name_end].decode()
-                except UnicodeDecodeError:
-                    raise RemoteProtocolError("a name is not UTF-8") from None
-                append(Message(kind, name, data[name_end:end], codec, flags, seq))
-            offset = end
-
-        if offset == size:
-            return offset
+            offset = start + length
+            frames.append(data[start:offset])
         self._needed_bytes = LENGTH_BYTES
-        if offset + LENGTH_BYTES <= size:
-            self._check_length(int.from_bytes(data[offset : offset + LENGTH_BYTES]))
-            self._needed_bytes = _STREAM_HEADER_BYTES
         return offset
+
+    def _await_frame(self, data: bytes, start: int, length: int) -> None:
+        """Wait for the rest of a frame, unless its header already shows that it is malformed."""
+        if start + HEADER_BYTES > len(data):
+            self._needed_bytes = _STREAM_HEADER_BYTES
+            return
+        _, _, _, _, name_bytes, _, field_bytes = _FRAME_HEADER.unpack_from(data, start)
+        if HEADER_BYTES + name_bytes + field_bytes > length:
+            raise RemoteProtocolError("name and fields are longer than the frame")
+        self._needed_bytes = LENGTH_BYTES + length
 
     def _check_length(self, length: int) -> None:
         if length < HEADER_BYTES:

@@ -44,9 +44,15 @@ class Dialect(Protocol):
     the messages that preceded the violation. It must not be called again after that.
     """
 
-    name: str
-    encoding: int
     failed: RemoteProtocolError | None
+
+    @property
+    def name(self) -> str:
+        """The name of the protocol."""
+
+    @property
+    def encoding(self) -> int:
+        """The number that the dialect shares with those that encode a message as the same bytes."""
 
     def receive(self, data: bytes) -> Iterable[Message]:
         """Return the messages that ``data`` completes, in order."""

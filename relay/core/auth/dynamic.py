@@ -53,6 +53,7 @@ from relay.dialects.wamp.uris import ESCAPED, EXACT, RESERVED_PREFIX, SPELLINGS,
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.header_filter import ForwardedHeaders, HeaderFilter, forwarded_headers_of, without_cookies
 from relay.util.redaction import mask_values
+from relay.util.weak_key import WeakKey
 from relay.wire import kinds, names
 from relay.wire.audience import authid_of
 from relay.wire.contracts import DISCLOSE
@@ -446,7 +447,7 @@ class ProcedureAuthorizer:
     def __init__(self, hub: Hub, caller: ProcedureCaller) -> None:
         self._hub = hub
         self._caller = caller
-        self._cache: WeakKeyDictionary[Session, tuple[Identity, dict[AuthorizerQuery, AuthorizerResult]]]
+        self._cache: WeakKeyDictionary[WeakKey, tuple[Identity, dict[AuthorizerQuery, AuthorizerResult]]]
         self._cache = WeakKeyDictionary()
         self._cached_under = hub.config.auth.procedures
 
@@ -533,13 +534,13 @@ class ProcedureAuthorizer:
                 self._cache.clear()
             self._cached_under = settings
 
-        if session in self._cache:
-            identity, results = self._cache[session]
+        if session.weak_key in self._cache:
+            identity, results = self._cache[session.weak_key]
             if identity is session.identity:
                 return results
 
         results = {}
-        self._cache[session] = (session.identity, results)
+        self._cache[session.weak_key] = (session.identity, results)
         return results
 
     async def _authorize_all(

@@ -18,7 +18,6 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
-from relay.core.sessions.send_buffer import BufferedPeer
 from relay.util.bounded_table import BoundedTable
 from relay.util.token_bucket import TokenBucket
 
@@ -37,7 +36,7 @@ ALLOWANCES_MAX: Final = 10_000
 def paused_outbox(receiver: Session) -> SendBuffer | None:
     """Return the receiver's outbox if frames have to wait in it."""
     peer = receiver.peer
-    return peer.outbox if isinstance(peer, BufferedPeer) and peer.outbox.paused else None
+    return peer.outbox if peer is not None and peer.outbox.paused else None
 
 
 class BacklogAllowances:

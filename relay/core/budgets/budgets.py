@@ -151,7 +151,7 @@ class UserBudgets:
     def limit_frames(self, session: Session) -> None:
         """Make the session's new connection refuse a message above ``frame_limit_of``, before it decodes it."""
         bytes_max = self.frame_limit_of(session)
-        decoder = getattr(session.peer, "decoder", None)  # not every IPeer has it
+        decoder = None if session.peer is None else session.peer.decoder
         if bytes_max is not None and decoder is not None:
             decoder.frame_bytes_max = bytes_max
             decoder.limit_name = BUDGET_LIMIT

@@ -15,25 +15,24 @@ from relay.config import ChannelRule
 
 
 class Shortcut(Flag):
-    """The paths that bypass ``Channels.publish``, ``HistoryManager.publish`` or ``event_of``."""
+    """The ways in which some steps are skipped, or are taken once for several publications."""
 
     NONE = 0
-    DELIVER_IN_C = auto()
+    RUN = auto()
+    """Consecutive publications are handled together, if ``relay.core.run_policy`` finds nothing else against it."""
     APPEND_EVENT = auto()
-    """``HistoryManager.try_fast_append``, without which C does not append to an in-memory history either."""
-    STORE_BATCH = auto()
-    """``publish_batch.publish``."""
+    """``HistoryManager.try_fast_append``."""
     DECODE_PLAIN = auto()
     """``decode_plain_event``."""
-    ALL = DELIVER_IN_C | APPEND_EVENT | STORE_BATCH | DECODE_PLAIN
+    ALL = RUN | APPEND_EVENT | DECODE_PLAIN
 
 
 SHORTCUTS_BY_SETTING: Final = {
     **dict.fromkeys(("presence", "presence_grace_s", "joined_left", "subscribe_for", "history"), Shortcut.ALL),
     **dict.fromkeys(("history.kind", "history.messages_max", "history.bytes_max", "history.age_s_max"), Shortcut.ALL),
-    "echo": Shortcut.DELIVER_IN_C | Shortcut.DECODE_PLAIN,
-    "slow": Shortcut.APPEND_EVENT | Shortcut.STORE_BATCH | Shortcut.DECODE_PLAIN,
-    "history.ttl_s": Shortcut.STORE_BATCH | Shortcut.DECODE_PLAIN,
+    "echo": Shortcut.RUN | Shortcut.DECODE_PLAIN,
+    "slow": Shortcut.APPEND_EVENT | Shortcut.DECODE_PLAIN,
+    "history.ttl_s": Shortcut.RUN | Shortcut.DECODE_PLAIN,
 }
 """The shortcuts that implement each setting, or that it does not affect."""
 

@@ -33,6 +33,7 @@ from relay.wire import internode, kinds
 from relay.wire.handshake import Member, read
 from relay.wire.internode import DeliveryTally, Device, DeviceLogin, MessageOrigin, PresenceQuery, RivalSession, Target
 from relay.wire.message import Message
+from relay.wire.runs import alone
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -220,7 +221,7 @@ class LocalNode:
     def _handle_migrated_frame(self, realm: str, target: Target, message: Message) -> Outcome:
         departed = self.migrations.departed.get(target.name, {}).get(target.move)
         if departed is not None:
-            self._router.handlers[message.kind](departed.session, message)
+            self._router.handle(departed.session, alone(message))
         return 0, 0
 
     def _yield_device(self, realm: str, target: Target, message: Message) -> Outcome:

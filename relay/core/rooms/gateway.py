@@ -29,6 +29,7 @@ from relay.core.rooms.transport import LOCAL, RoomTransport
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeId, NodeMask
+from relay.util.weak_key import WeakKey
 from relay.wire import kinds, rooms
 from relay.wire._masked_repr import masked_repr
 from relay.wire.bodies import check_nesting
@@ -125,12 +126,12 @@ class RoomGateway:
         self._connections = sessions.connections
         self._rights = sessions.rights
         self._nodes = nodes
-        self._barred: WeakKeyDictionary[Session, set[str]] = WeakKeyDictionary()
+        self._barred: WeakKeyDictionary[WeakKey, set[str]] = WeakKeyDictionary()
         """For each session, the rooms from which it was removed because it lost its permission.
 
         Those rooms may still be reserving a seat for the session, and may still send it messages.
         """
-        self._seat_keys: WeakKeyDictionary[Session, dict[str, str]] = WeakKeyDictionary()
+        self._seat_keys: WeakKeyDictionary[WeakKey, dict[str, str]] = WeakKeyDictionary()
         """Each session's seat keys by room. A room may have no location yet when its key arrives."""
         hub.on_identity_changed.append(self._recheck)
         hub.migrating_services[self.name] = self
@@ -140,9 +141,11 @@ class RoomGateway:
 
         Each of those rooms is told that the member has disconnected.
         """
-        barred = {room for room in self._barred.pop(session, ()) if not session_may(session, "call", "room", room)}
+        barred = {
+            room for room in self._barred.pop(session.weak_key, ()) if not session_may(session, "call", "room", room)
+        }
         if barred:
-            self._barred[session] = barred
+            self._barred[session.weak_key] = barred
         for room in list(self.locations.get(session, ())):
             if is_allowed(before.permissions, "call", "room", room) and not session_may(session, "call", "room", room):
                 self.bar(session, room)
@@ -153,7 +156,7 @@ class RoomGateway:
 
     def bar(self, session: Session, room: str) -> None:
         """Remove a session from a room, and keep it out until its permissions allow it to join that room."""
-        self._barred.setdefault(session, set()).add(room)
+        self._barred.setdefault(session.weak_key, set()).add(room)
         location = self.locations.get(session, {}).get(room)
         if location is not None:
             self._nodes.to_room(location.node, session, room, Message(kinds.PUSH, messages.AWAY))
@@ -164,7 +167,7 @@ class RoomGateway:
         """Handle a message that a room on ``node`` sent to a local session."""
         action = message.name
         session = self._hub.sessions.get(session_id)
-        if session is None or session.realm.name != realm or room in self._barred.get(session, ()):
+        if session is None or session.realm.name != realm or room in self._barred.get(session.weak_key, ()):
             if action == messages.HEARTBEAT:
                 reply_target = Target(ROOM, room, session_id=session_id, node=node)
                 self._nodes.send(node, realm, reply_target, Message(kinds.PUSH, messages.AWAY))
@@ -201,7 +204,7 @@ class RoomGateway:
 
     def remember_key(self, session: Session, seat: Seat) -> None:
         """Keep the key of a session's new seat, to ask how the match ended if the room falls silent."""
-        keys = self._seat_keys.setdefault(session, {})
+        keys = self._seat_keys.setdefault(session.weak_key, {})
         keys.pop(seat.room, None)  # The newest key must come last.
         keys[seat.room] = seat.key
 
@@ -276,7 +279,7 @@ class RoomGateway:
         search takes at most ``rooms.nodes_timeout_s``.
         """
         ending = None
-        key = self._seat_keys.get(session, {}).get(room)
+        key = self._seat_keys.get(session.weak_key, {}).get(room)
         if key is not None:
             find = messages.FindRequest(JoinCriteria(room, key=key), ending_for=session.user)
             location.is_seeking_ending = True
@@ -326,7 +329,7 @@ class RoomGateway:
         """
         self._notify_rooms(session, messages.AWAY)
         self.locations.pop(session, None)
-        self._seat_keys.pop(session, None)
+        self._seat_keys.pop(session.weak_key, None)
 
     def has_session(self, session: Session) -> bool:
         """Return whether a session is in any room."""
@@ -335,8 +338,8 @@ class RoomGateway:
     def export_session(self, session: Session) -> bytes:
         """Remove and return the seats of a session that is migrating to another node."""
         locations = self.locations.pop(session, {})
-        barred = self._barred.pop(session, set())
-        seat_keys = self._seat_keys.pop(session, {})
+        barred = self._barred.pop(session.weak_key, set())
+        seat_keys = self._seat_keys.pop(session.weak_key, {})
         if not locations and not barred:
             return b""
         node_ids = self._nodes.node_ids_by_mask()
@@ -352,7 +355,7 @@ class RoomGateway:
                 location = self._enter_room(session, room)
                 # If the node is unreachable, the room either reports its new location or times out as lost.
                 location.node = masks.get(node, LOCAL)
-        self._seat_keys.setdefault(session, {}).update(record.seat_keys)
+        self._seat_keys.setdefault(session.weak_key, {}).update(record.seat_keys)
         for room in record.barred:
             self.bar(session, room)
 
@@ -379,7 +382,7 @@ class RoomGateway:
 
     def _deliver(self, session: Session, message: Message) -> None:
         hub = self._hub
-        frame_bytes_max = getattr(session.peer, "fits", 0)  # not every IPeer has it
+        frame_bytes_max = 0 if session.peer is None else session.peer.fits
         if not frame_bytes_max or len(message.body) <= frame_bytes_max - FRAME_OVERHEAD_BYTES:
             hub.deliver(message, (session,))
             return
@@ -414,7 +417,7 @@ class RoomGateway:
         """Remove a session from a room, and revoke the subscriptions that depended on being in that room."""
         locations = self.locations.get(session, {})
         locations.pop(room, None)
-        self._seat_keys.get(session, {}).pop(room, None)
+        self._seat_keys.get(session.weak_key, {}).pop(room, None)
         if not locations:
             self.locations.pop(session, None)
         self._update_permissions(session)

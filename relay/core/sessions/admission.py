@@ -20,6 +20,7 @@ from relay.core.auth.grant import TokenCheck
 from relay.core.auth.verification import Identify, Purpose, Verdict, verify
 from relay.core.authorization import authorize
 from relay.core.channels.subscription_grants import grant_for
+from relay.core.sessions.base_peer import BasePeer
 from relay.core.sessions.call_drain import STOPPING, CallDrain
 from relay.core.sessions.connection import AUTHENTICATING, AWAITING_HELLO, CLOSED, OPEN, Connection, LossyConnection
 from relay.core.sessions.drain import Drain, GradualDisconnect
@@ -103,7 +104,7 @@ class ConnectionAdmission:
             return self._record_rejection(kinds.LIMIT, address, listener)
         return 0
 
-    def connected(self, peer: IPeer) -> IConnection:
+    def connected(self, peer: BasePeer) -> IConnection:
         """Create the connection for a new peer and start its handshake timeout."""
         connection_class = Connection if peer.loose is None else LossyConnection
         connection = connection_class(self, peer)

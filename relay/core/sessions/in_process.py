@@ -30,7 +30,7 @@ from relay.wire.job_tracking import JOBS_FEATURE
 
 if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
-    from relay.interfaces import IPeer
+    from relay.core.sessions.base_peer import BasePeer
 
 IN_PROCESS: Final = "in-process"
 """The authentication method, transport and listener that are shown for these sessions."""
@@ -60,7 +60,7 @@ class InProcessConnection(Connection):
 
     is_in_process = True
 
-    def __init__(self, admission: ConnectionAdmission, peer: IPeer, identity: Identity) -> None:
+    def __init__(self, admission: ConnectionAdmission, peer: BasePeer, identity: Identity) -> None:
         super().__init__(admission, peer)
         self._identity = identity
 

@@ -18,7 +18,6 @@ from inspect import GEN_CLOSED, getgeneratorstate
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay.core.overload import OverloadAction
-from relay.core.sessions.send_buffer import BufferedPeer
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds
@@ -152,9 +151,6 @@ class MemoryBudget:
 
     def _measure_connection(self, connection: Connection) -> Iterator[Holding]:
         peer = connection.peer
-        if not isinstance(peer, BufferedPeer):
-            return
-
         size = peer.memory_bytes()
         stalled_s = peer.outbox.check_stalled_s(self._hub.clock.seconds())
         if peer.ended:
@@ -178,7 +174,6 @@ class MemoryBudget:
 
     def _shed_connection(self, connection: Connection, tier: Tier, size: int) -> None:
         peer = connection.peer
-        assert isinstance(peer, BufferedPeer)
         if peer.ended:
             peer.abort()
             return

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from relay.core.sessions.send_buffer import DROPPABLE, BufferedPeer
-from relay.core.sessions.session import NO_RESUME_BUFFER, buffered_bytes
+from relay.core.sessions.send_buffer import DROPPABLE
+from relay.core.sessions.session import buffered_bytes
 from relay.errors import RelayError
-from relay.wire.contracts import BINARY_STREAM, WS_BINARY, WS_JSON
 
 if TYPE_CHECKING:
+    from relay.core.sessions.base_peer import BasePeer
     from relay.core.sessions.session import Session
-    from relay.interfaces import IPeer
     from relay.wire.contracts import Frame
     from relay.wire.message import Message
 
 MESSAGES_MAX: Final = 100
 """The size of a batch. A slow client's transport can push back between batches."""
-_JOINABLE_ENCODINGS: Final = (BINARY_STREAM, WS_BINARY, WS_JSON)
 
 
 class FrameCache:
@@ -28,7 +27,7 @@ class FrameCache:
         # An entry keeps its message alive, so that no other message can get the same ``id``.
         self._entries: dict[tuple[int, int], tuple[Message, Frame]] = {}
 
-    def encode(self, message: Message, peer: IPeer) -> Frame:
+    def encode(self, message: Message, peer: BasePeer) -> Frame:
         """Return the message in the encoding of ``peer``. Raises ``RelayError``."""
         key = id(message), peer.encoding
         entry = self._entries.get(key)
@@ -46,15 +45,19 @@ def split_into_batches(messages: list[Message], cache: FrameCache) -> list[Messa
 class _EncodedBatch:
     """A batch in the encoding of ``peer``. Raises ``RelayError`` if that cannot express one of the messages."""
 
-    def __init__(self, messages: list[Message], peer: IPeer, cache: FrameCache | None) -> None:
+    def __init__(self, messages: list[Message], peer: BasePeer, cache: FrameCache | None) -> None:
         if cache is None:
             self.frames: list[Frame] = [peer.encode(message) for message in messages]
         else:
             self.frames = [cache.encode(message, peer) for message in messages]
-        self.joined = b"".join(self.frames) if peer.encoding in _JOINABLE_ENCODINGS else b""
         self.bytes_by_kind: Counter[int] = Counter()
         for message, frame in zip(messages, self.frames, strict=True):
             self.bytes_by_kind[message.kind] += len(frame)
+
+    @cached_property
+    def joined(self) -> bytes:
+        """All the frames as one, for a peer that takes runs."""
+        return b"".join(self.frames)
 
 
 class MessageBatch:
@@ -88,7 +91,7 @@ class MessageBatch:
         self._record_sent(session)
         for kind, size in encoded.bytes_by_kind.items():
             session.hub.metrics.bytes_out[kind] += size
-        if encoded.joined and isinstance(peer, BufferedPeer) and not peer.outbox.paused:
+        if peer.takes_runs():
             peer.send(encoded.joined)
         else:
             for frame in encoded.frames:
@@ -104,16 +107,4 @@ class MessageBatch:
         hub.metrics.delivered += len(self._messages)
         for kind, count in self._count_by_kind.items():
             hub.metrics.frames_out[kind] += count
-
-        if session.unacked is None:
-            session.sent += len(self._messages)
-        elif session.unacked_bytes + self._buffered_bytes <= hub.config.timing.resume_bytes_max:
-            if session.unacked is NO_RESUME_BUFFER:
-                session.unacked = deque()
-            session.unacked.extend(self._messages)
-            session.unacked_bytes += self._buffered_bytes
-            session.sent += len(self._messages)
-        else:
-            for message in self._messages:
-                session.buffer_for_resume(message)
-                session.sent += 1
+        session.record_sent(self._messages, self._buffered_bytes)

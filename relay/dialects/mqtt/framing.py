@@ -129,6 +129,35 @@ class PacketFramer:
         self._offset = end
         return data[offset], start, end
 
+    def has_unread_data(self) -> bool:
+        """Return whether ``data`` continues after the current packet."""
+        return self._offset < len(self.data)
+
+    def peek(self, first_byte: int, bytes_max: int) -> tuple[int, int] | None:
+        """Return the offsets of the next packet's body, if it has this first byte and is complete, small and allowed.
+
+        This consumes nothing and raises nothing. To consume the packet, pass its end to ``advance``.
+        """
+        data = self.data
+        offset = self._offset
+        if offset + 3 > len(data) or data[offset] != first_byte:
+            return None
+        size = data[offset + 1]
+        start = offset + 2
+        if size > 127:
+            if not 0 < data[start] < 128:  # The length is malformed, or has more than two bytes.
+                return None
+            size = size & 127 | data[start] << 7
+            start += 1
+        end = start + size
+        if end > len(data) or end - offset > bytes_max or size > self.payload_bytes_max:
+            return None
+        return start, end
+
+    def advance(self, end: int) -> None:
+        """Consume the packet that ``peek`` has returned."""
+        self._offset = end
+
     def _next_large(self, start: int, end: int, bytes_max: int, limit_name: str) -> tuple[int, int, int] | None:
         """Continue ``next`` for a packet that may exceed a limit. Its body lies between ``start`` and ``end``."""
         data = self.data

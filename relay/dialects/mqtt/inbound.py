@@ -47,6 +47,7 @@ from relay.dialects.mqtt.codes import (
     MqttLimitError,
     MqttProtocolError,
 )
+from relay.dialects.mqtt.framing import PacketFramer
 from relay.dialects.mqtt.packets import PUBACK, PUBCOMP, PUBLISH, PUBREC, V5, Publish
 from relay.dialects.mqtt.payload import codec_of, fields_of
 from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, name_of
@@ -54,12 +55,14 @@ from relay.errors import APPLICATION_CODE_MIN, BadName, Denied, RateExceeded, Re
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import NAME_BYTES_MAX
+from relay.wire.runs import Run
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
     from relay.dialects.base import DialectOutput, ListenerSettings
     from relay.dialects.mqtt.session_state import MqttSessionState
 
+PUBLISH_QOS_1: Final = PUBLISH | 0x02
 QUICK_LEVELS: Final = 10
 """The maximum number of levels in a cached topic. A topic with more levels is validated on every publication."""
 MAYBE_JSON: Final = (b"", b"{", b"[")
@@ -172,10 +175,15 @@ class InboundPublishes:
         answered. The packet then waits here until all earlier publications have been acknowledged.
         """
 
-    def convert_simple_publish(self, first_byte: int, data: bytes, start: int, end: int) -> Message | None:
+    def convert_simple_publish(
+        self, first_byte: int, data: bytes, start: int, end: int, like: Message | None = None
+    ) -> Message | None:
         """Convert a PUBLISH on the fast path.
 
         This handles only packets with QoS 0 or 1, a cached or plain topic and no properties.
+
+        Args:
+            like: If given, only a packet with the same channel and codec is converted.
 
         Returns:
             The message for the core, or None if the packet must go through ``publish``.
@@ -184,7 +192,7 @@ class InboundPublishes:
             return None
         offset = start + 2 + (data[start] << 8 | data[start + 1])
         name = CHANNELS_BY_TOPIC.get(data[start + 2 : offset])
-        if offset > end or not self._can_use_topic_cache:
+        if offset > end or not self._can_use_topic_cache or (like is not None and name != like.name):
             return None
         if name is None:
             topic = data[start + 2 : offset]
@@ -212,8 +220,27 @@ class InboundPublishes:
         codec = kinds.TEXT
         if not payload.isascii() or payload[:1] in MAYBE_JSON or 0 in payload:
             codec = codec_of(payload, wire.NONE)
+        if like is not None and codec != like.codec:
+            return None
         seq = self._add_pending(1, packet_id) if packet_id else 0
         return Message(kinds.PUBLISH, name, payload, codec, flags, seq)
+
+    def extend_run(self, run: Run, framer: PacketFramer, bytes_max: int) -> None:
+        """Append the framer's next packets to a run of publications, for as long as they have the same header."""
+        first = run.first
+        if not framer.has_unread_data() or first.fields is not None or first.flags & ~kinds.UNRELIABLE:
+            return
+        first_byte = PUBLISH if first.flags else PUBLISH_QOS_1
+        while not run.is_full():
+            bounds = framer.peek(first_byte, bytes_max)
+            if bounds is None:
+                return
+            start, end = bounds
+            message = self.convert_simple_publish(first_byte, framer.data, start, end, like=first)
+            if message is None:
+                return
+            framer.advance(end)
+            run.append(message.body, message.seq)
 
     def publish(self, packet: Publish, refusal: RelayError | None = None) -> Message | None:
         """Convert a PUBLISH to a message for the core, or None if there is nothing to forward.

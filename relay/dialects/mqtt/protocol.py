@@ -15,7 +15,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from relay.dialects.base import BirthReporter, DialectProtocol, ListenerSettings, SessionState, SharedEncoding
+from relay.dialects.base import (
+    BirthReporter,
+    DialectProtocol,
+    ListenerSettings,
+    RunReader,
+    SessionState,
+    SharedEncoding,
+)
 from relay.dialects.challenge_auth import AuthChallenge
 from relay.dialects.mqtt import codec, codes
 from relay.dialects.mqtt.codec import Properties, Reader
@@ -63,6 +70,7 @@ from relay.wire._subscribe_fields import AFTER_LOGIN
 from relay.wire.handshake import Goodbye, Welcome, write
 from relay.wire.handshake import read as read_body
 from relay.wire.message import Message
+from relay.wire.runs import Run
 from relay.wire.size_limits import describe_excess
 
 WAITING: Final = 0
@@ -81,7 +89,7 @@ PACKETS_PER_PONG: Final = 2000
 """A turn can end only after a message, and packets such as PINGREQ yield none. So long input also yields pongs."""
 
 
-class MqttProtocol(DialectProtocol, BirthReporter):
+class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
     """Translates between one MQTT client and the core, dispatching each packet to its handler."""
 
     name = "mqtt"
@@ -184,6 +192,13 @@ class MqttProtocol(DialectProtocol, BirthReporter):
             self.failed = error
             if isinstance(error, UnsupportedVersion):
                 self.level = error.level
+
+    def extend_run(self, run: Run) -> None:
+        if run.kind == kinds.PUBLISH and self.state == OPEN:
+            self._inbound.extend_run(run, self.framer, self.frame_bytes_max)
+
+    def has_stopped_reading(self) -> bool:
+        return self.state >= CLOSING
 
     def _handle_connect(self, packet: Any) -> Message:
         assert isinstance(packet, Connect)

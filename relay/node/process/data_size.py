@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from relay.core.sessions.send_buffer import BufferedPeer
-
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.last_values.base import BaseLastValues
@@ -55,6 +53,6 @@ def _estimate_session_data(session: Session) -> int:
     total = len(session.subscriptions) * SUBSCRIPTION_BYTES + session.subscribed_bytes
     if session.unacked:
         total += session.resume_memory_bytes()
-    if isinstance(session.peer, BufferedPeer):
+    if session.peer is not None:
         total += session.peer.memory_bytes()
     return total

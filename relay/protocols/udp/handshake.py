@@ -20,12 +20,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from relay.config.udp import Udp
+from relay.dialects.relay_v1 import DatagramFrames
 from relay.errors import RemoteProtocolError
 from relay.protocols.datagram.sockets import Address, address_of
 from relay.protocols.listener_context import PendingConnection, host_of
 from relay.protocols.peer import Peer
 from relay.protocols.stream import StreamProtocol
-from relay.protocols.udp.transport import DatagramFrames, UdpTransport
+from relay.protocols.udp.transport import UdpTransport
 from relay.wire import kinds
 from relay.wire import udp_packets as packets
 from relay.wire.secure import ServerHandshake

@@ -19,12 +19,10 @@ from twisted.internet.interfaces import IAddress
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.dialects.relay_v1 import BinaryMessages
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.protocols.datagram.transport import DONE, DatagramTransport
 from relay.wire import kinds
-from relay.wire.binary import LENGTH_BYTES, decode_frame, encode_frame, encode_stream, is_loose_frame
-from relay.wire.contracts import BINARY_STREAM
+from relay.wire.binary import LENGTH_BYTES, decode_frame, encode_frame, is_loose_frame
 from relay.wire.message import Message
 from relay.wire.secure import ChannelKeys, ServerHandshake
 from relay.wire.secure_records import REKEY_S, DatagramOpener, DatagramSealer
@@ -42,18 +40,6 @@ BUFFERED_FRAMES_MAX: Final = 256
 BUFFERED_BYTES_MAX: Final = 262_144
 """How many bytes are buffered for a connection whose reading is paused. ``BUFFERED_FRAMES_MAX`` also applies."""
 _KINDS_ANSWERING: Final = frozenset((kinds.REPLY, kinds.ERROR))
-
-
-class DatagramFrames(BinaryMessages):
-    """A codec for frames over UDP.
-
-    Incoming frames have no length prefix. Outgoing frames get one, so that the transport can separate frames that were
-    joined into a single write.
-    """
-
-    __slots__ = ()
-    encoding = BINARY_STREAM
-    encode = staticmethod(encode_stream)
 
 
 class UdpTransport(DatagramTransport):

@@ -11,10 +11,18 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.config import Slow
+from relay.core.sessions.send_buffer import Flusher, SendBuffer
 from relay.errors import FrameTooLarge, RelayError
 from relay.interfaces import IAdmission, IConnection, IPeer
 from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.runs import Run
+
+
+def idle_outbox() -> SendBuffer:
+    """Return an outbox for a fake peer that writes nothing to it."""
+    return SendBuffer(Flusher(lambda flush: None), len, Slow(), lambda: None)
 
 
 @implementer(IConnection)
@@ -29,7 +37,11 @@ class FakeConnection:
         self.on_receive = on_receive
         self.heard = False
 
-    def receive(self, message: Message) -> None:
+    def run_length(self, run: Run) -> int:
+        return 1
+
+    def receive_run(self, run: Run) -> None:
+        (message,) = run.messages()
         self.messages.append(message)
         if self.on_receive is not None:
             self.on_receive(self, message)

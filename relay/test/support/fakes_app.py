@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import attrs
@@ -17,31 +16,28 @@ from zope.interface import implementer
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions, permissions_for
+from relay.core.sessions.base_peer import BasePeer
 from relay.errors import RelayError, Unsupported
-from relay.interfaces import INode, IPeer, IResponder
+from relay.interfaces import INode, IResponder
+from relay.test.support.fakes import idle_outbox
 from relay.wire.binary import encode_frame
+from relay.wire.contracts import BINARY_MESSAGE
 from relay.wire.message import Fields, Message, Sender
 
 
-@implementer(IPeer)
-@attrs.define(eq=False)
-class FakePeer:
-    """A peer with only its descriptive attributes."""
+class FakePeer(BasePeer):
+    """A peer that records what it is sent. The keywords set its attributes."""
 
-    transport: str = "tcp"
-    dialect: str = "relay"
-    encoding: int = 0
-    encode: Any = encode_frame
-    machine: Any = None
-    address: str = "127.0.0.1"
-    listener: str = "stream"
-    certificate: str = ""
-    key: str = ""
-    local: bool = True
-    loose: Any = None
-    apart: int = 0
-    queued: int = 0
-    sent: list[bytes] = attrs.Factory(list)
+    def __init__(self, **attributes: Any) -> None:
+        super().__init__("tcp", "relay", BINARY_MESSAGE, encode_frame, idle_outbox())
+        self.address = "127.0.0.1"
+        self.listener = "stream"
+        self.local = True
+        self.queued = 0
+        self.sent: list[bytes] = []
+        for name, value in attributes.items():
+            assert hasattr(self, name), name
+            setattr(self, name, value)
 
     def send(self, frame: bytes, key: str | None = None, flags: int = 0) -> None:
         self.sent.append(frame)
@@ -49,27 +45,8 @@ class FakePeer:
     async def challenge(self, question: Any) -> Any:
         raise Unsupported("no challenges")
 
-    def hung_up(self) -> bool:
-        """Return False, because this peer has no socket."""
-        return False
-
     def queued_bytes(self) -> int:
         return self.queued
-
-    def unsent(self) -> int:
-        return 0
-
-    def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], bytes]) -> None:
-        raise AssertionError("not expected here")
-
-    def pause(self, why: str) -> None:
-        raise AssertionError("not expected here")
-
-    def resume(self, why: str) -> None:
-        raise AssertionError("not expected here")
-
-    def close(self, reason: int, text: str = "") -> None:
-        raise AssertionError("not expected here")
 
 
 @attrs.define(eq=False)

@@ -29,7 +29,7 @@ from relay.interfaces import IAdmission, IConnection, IPeer
 from relay.protocols.listener import ListenerService
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
-from relay.wire.message import Message
+from relay.wire.runs import Run
 
 HEAD = (
     b"GET /ws HTTP/1.1\r\nHost: 127.0.0.1:8080\r\nUser-Agent: Mozilla/5.0 (X11; Linux x86_64)\r\n"
@@ -52,7 +52,11 @@ class Kept:
         self.peer = peer
         self.heard = False
 
-    def receive(self, message: Message) -> None:
+    def run_length(self, run: Run) -> int:
+        """Take one message at a time."""
+        return 1
+
+    def receive_run(self, run: Run) -> None:
         """Ignore a message."""
 
     def failed(self, error: RelayError) -> None:

@@ -12,6 +12,7 @@ from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.internode import FRAME_OF, Target
 from relay.wire.message import Message
+from relay.wire.runs import Run
 
 if TYPE_CHECKING:
     from relay.core.internode.peers import Peers
@@ -60,18 +61,13 @@ class MigratedInboundCall(RoutedCall):
     __slots__ = ("_forward",)
 
     def __init__(self, session: Session, seq: int, index: int, forward: Send) -> None:
-        PendingCall.__init__(self, session.hub, None, seq)  # skip RoutedCall's, which allocates a new seq and index
-        self.provider = session
-        self.provider_seq = seq
-        self.registration = None
+        super().__init__(session.hub, None, seq, session, registration=None, provider_seq=seq)
         self.frame_number = index
-        self.kept_request = None
         self._forward = forward
-        session.incoming_calls[seq] = self
 
-    def send_to_caller(self, message: Message) -> None:
+    def send_to_caller(self, responses: Run) -> None:
         """Send the reply through the old node."""
-        self._forward(message)
+        self._forward(responses.first)
 
 
 class PreviousNode:

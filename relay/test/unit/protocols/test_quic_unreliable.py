@@ -216,7 +216,7 @@ class FullBufferTests(SynchronousTestCase):
 
     def test_client_gets_no_streams_if_reading_pauses_again_with_a_full_buffer(self):
         self.send([independent()] * 4)
-        self.patch(self.transport.protocol, "receive", lambda message: self.transport.pauseProducing())
+        self.transport.protocol.connection.on_receive = lambda connection, message: self.transport.pauseProducing()
         self.resume()
         self.assertFalse(self.client.connection.may_open())
 

@@ -9,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import ChannelHistory, ChannelRule, Config, Limits, Mqtt, WebSocket
 from relay.dialects.wamp.serializers import JsonSerializer
 from relay.protocols import input_backlog
+from relay.test.support.fakes import FakeConnection
 from relay.test.support.fixtures.busy_clock import BusyClock
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import (
@@ -282,7 +283,7 @@ class PostponedBugTests(SlowFramesCase):
         transport = self.listen("relay").connect()
         transport.feed(json_lines(HELLO))
         transport.feed(json_lines(*map(publication, CHANNELS)))
-        transport.protocol.receive = lambda message: 1 / 0
+        transport.protocol.connection = FakeConnection(transport.protocol.peer, lambda connection, message: 1 / 0)
         self.clock.advance(0)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertTrue(transport.protocol.peer.ended)
