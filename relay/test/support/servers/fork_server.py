@@ -47,7 +47,7 @@ EARLY_VARIABLES = (
     "PYTHON", "_PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "OPENSSL_", "SSL_", "UV_", "COVERAGE_",
     # The preloaded modules read these.
     "LISTEN_", "HOME", "PROMETHEUS_", "prometheus_", "CRYPTOGRAPHY_", "ZOPE_", "PURE_PYTHON",
-    "PYREPL_",
+    "PYREPL_", "WEBSOCKETS_",
 )  # fmt: skip
 """The prefixes of the environment variables that it is too late to change after a fork, except ``PYTHONPATH``."""
 INHERITED_STATUS = ("Umask", "Uid", "Gid", "Groups", "NSpgid", "SigBlk", "CapEff", "Cpus_allowed")
