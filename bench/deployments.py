@@ -589,8 +589,8 @@ def _with_job_worker(broker: Deployment, python: str, url: str, source: Path = R
 
 @contextlib.contextmanager
 def game_on_relay(source: Path = ROOT) -> Iterator[Deployment]:
-    """Run the plain case with the room of ``peers/game_relay.py``. The players always use this checkout's client."""
-    options = {"modules": npm.packages(WS_PACKAGE)}
+    """Run the plain case with the room of ``peers/game_relay.py``. The players' client comes from ``source`` too."""
+    options = {"modules": npm.packages(WS_PACKAGE), "library": source / "relay/client/browser"}
     with relay(production=False, source=source, rooms={"classes": ["game_relay:Field"]}) as deployment:
         yield attrs.evolve(deployment, options=options, client=[peers.executable("node"), GAME_PLAYERS])
 

@@ -8,9 +8,7 @@ import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
-
-import { connect } from "../../relay/client/browser/relay.js";
-import { Rooms } from "../../relay/client/browser/relay-rooms.js";
+import { pathToFileURL } from "node:url";
 
 const FIELD_SIZE = 1600;
 const PAUSED_RATE = 0.1;
@@ -46,6 +44,8 @@ function receivedBytes() {
 
 /** Returns a player in the room `roomId`, or in a new room if that is undefined. */
 async function joinRelay(roomId) {
+  const { connect } = await import(pathToFileURL(`${options.library}/relay.js`));
+  const { Rooms } = await import(pathToFileURL(`${options.library}/relay-rooms.js`));
   const client = await connect({ url: options.address, user: crypto.randomUUID() });
   const lobby = new Rooms(client);
   const room = roomId
