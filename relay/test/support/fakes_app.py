@@ -151,7 +151,7 @@ class FakeNode:
 
     def bind(self, session: Any, user: str) -> None:
         self.bound.append((session, user))
-        session.user = user
+        session.identity = attrs.evolve(session.identity, user=user)
 
     def subscribe(self, session: Any, channel: str, role: str = "") -> None:
         self.members[session] = (channel, role)

@@ -13,7 +13,8 @@ from relay.app import Application, route
 from relay.config import Handlers
 from relay.core.metrics import Metrics
 from relay.errors import ConfigError
-from relay.test.support.fakes_app import FakeNode, FakeResponder, FakeSession
+from relay.test.support.fakes_app import FakeNode, FakeResponder
+from relay.test.support.fixtures.app import lone_session
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -54,7 +55,7 @@ class TypedApplication:
 
     def call(self, name, body=b"1", codec=kinds.JSON):
         answer = FakeResponder()
-        self.application.providers()[name].pull(FakeSession(), Message(kinds.PULL, name, body, codec, 0, 1), answer)
+        self.application.providers()[name].pull(lone_session(), Message(kinds.PULL, name, body, codec, 0, 1), answer)
         return answer
 
     def reply(self, name, codec=kinds.JSON):
