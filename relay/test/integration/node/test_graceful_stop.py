@@ -238,7 +238,7 @@ class SingleNodeTests(StopCase):
 
         async def run():
             async with await client_of(node) as client:
-                await client.call("home.quick")  # The fast path now has a route for it.
+                await client.call("home.quick")
                 slow = asyncio.ensure_future(client.call("home.slow"))
                 await begun(node, 1)
                 await stop(node)

@@ -125,7 +125,7 @@ IGNORED_STATE = (
     "StunPort.local_address",
     "UdpPort.local_address",
     # This follows the configuration at the next message.
-    "FastPath.",
+    "RunPolicy._verdicts",
     # These are read only for settings that need a restart.
     "ProxyRuntime._initial_config",
     "CableContext.config",

@@ -301,7 +301,7 @@ class NodeTests(SynchronousTestCase):
                     await publish(client, "1")
                     self.assertEqual(sensor.receive().payload, b"1")
                 doomed.kill()
-                await client.publish("plain.sensor", "2")  # Without options, this could take the fast path.
+                await client.publish("plain.sensor", "2")
                 self.redis.call("SAVE")
                 self.redis.kill()
                 self.redis.start()

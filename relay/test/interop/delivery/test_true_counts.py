@@ -53,7 +53,7 @@ SETTINGS = {
     "timing": {"heartbeat_s": LONG_TIMEOUT_S},
 }
 AWAY = {"pushes": [{"pattern": "**", "inbox": "away"}]}
-"""This rule is added by a reload, because the C fast path handles only the pushes that have no rule."""
+"""This rule is added by a reload, because only the pushes that have no rule form runs."""
 _markers = itertools.count()
 
 
@@ -237,7 +237,7 @@ class Crossing:
         await self.check_stored(receiver, "$inbox", stored)
 
     async def try_with_a_second_device(self, receiver):
-        """Push to a user who also has a newer session of relay's own protocol, which the C fast path can serve."""
+        """Push to a user who also has a newer session of relay's own protocol, which takes runs of frames."""
         expected = 1 + (PUSHES in receiver.receives)
         async with await connect(self.stage.url, user=receiver.user):
             for origin, sender in self.senders.items():

@@ -3,7 +3,6 @@
 BOUNDED_CACHES = {
     "ConversationManager._ended_cleanly": "relay.client.direct.manager._ENDED_MAX",
     "ErrorLog._entries": "relay.hosting.error_log.ENTRIES_PER_OWNER_MAX",
-    "FastPath.routes": "relay.core.hub.RULE_CACHE_MAX",
     "Hub._rules": "relay.core.hub.RULE_CACHE_MAX",
     "LeaseTracker._recently_acknowledged": "relay.client.queue_leases.DONE_MAX",
     "LogThrottle._logged_at": "relay.util.log_throttle.KEYS_MAX",
@@ -19,6 +18,7 @@ BOUNDED_CACHES = {
     "Resolution.totals": "relay.admin.monitoring.chart_archive.ROWS_MAX",
     "ResumeBuffer.kept": "relay.client.options.ClientOptions.unacked_bytes_max",
     "Rule._verdicts": "relay.core.permissions.VERDICTS_MAX",
+    "RunPolicy._verdicts": "relay.core.run_policy.RULES_MAX",
     "Session.unacked": "relay.config.Timing.resume_bytes_max",
     "Sessions._sessions": "relay.keys.kv.commands.Limits.sessions_max",
     "TimeSeries.minutes": "relay.admin.monitoring.timeseries.MINUTES",

@@ -53,7 +53,7 @@ OTHER_UNIT_TESTS = (
     "test_turn",
     "test_upload_access",
 )
-EXCLUDED_TESTS = re.compile("model|garbage|fastpath|storms|grpc_schema")
+EXCLUDED_TESTS = re.compile("model|garbage|storms|grpc_schema")
 """Slow or randomized modules."""
 
 SERVER_TESTS = (

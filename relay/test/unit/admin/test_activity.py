@@ -18,25 +18,23 @@ from relay.store.memory.store import MemoryStore
 from relay.store.sqlite import reader
 from relay.store.sqlite.store import SqliteStore
 from relay.test.support.fixtures.api import ApiCase, key
-from relay.test.support.fixtures.fastpath import PUSH, SAFE, FastPathCase
+from relay.test.support.fixtures.twins import PUSH, SAFE, TwinsCase
 from relay.wire import kinds
 from relay.wire.message import Message
 
 
-class FastPathRateTests(FastPathCase):
-    """The same frames are sent to a node with the fast path and to one without."""
-
-    def test_both_paths_count_the_same(self):
-        """Batches count towards their own channels, and other frames count towards none."""
+class RunRateTests(TwinsCase):
+    def test_publications_count_the_same_singly_and_in_runs(self):
+        """Runs count towards their own channels, and other frames count towards none."""
         cores = [side.core for side in self.twins.sides]
-        activities = [ChannelActivity(core.hub, core.gate.fast_path) for core in cores]
+        activities = [ChannelActivity(core.hub) for core in cores]
         for tracker in activities:
             tracker.watch()
 
         room, other, invalid = (Message(kinds.PUBLISH, name, b"x") for name in ("room", "other", "$no"))
-        self.assertEqual(self.ann.send(room, room, room, PUSH, other, other, self.pull(), room), 0)
+        self.assertEqual(self.ann.send(room, room, room, PUSH, other, other, *self.calls(1), room), [3, 1, 2, 1, 1])
         self.ann.send(room, Message(kinds.PUBLISH, "other", b"x", flags=kinds.NO_ECHO), room, invalid, invalid)
-        self.ann.send(room, *SAFE)
+        self.ann.send(room, SAFE, SAFE, SAFE)
 
         for core, activity in zip(cores, activities, strict=True):
             activity.tick(core.clock.seconds() + STEP_S)

@@ -103,7 +103,7 @@ class KeySessionTests(SynchronousTestCase):
         moved = IdentityRecord.of(self.identity("publish")).identity()
         self.assertIsNone(self.core.hub.budgets.owner_of(moved, ""))
 
-    def test_key_is_unmetered_for_the_fast_path_without_a_change_to_its_permit(self):
+    def test_key_is_unmetered_without_a_change_to_its_permit(self):
         permissions = self.identity("publish").permissions
         self.assertTrue(permissions.allows("unmetered", "room.a"))
         self.assertIs(permissions.permit.unmetered, msgspec.UNSET)

@@ -167,7 +167,7 @@ class PublishTests(HookCase):
         self.assert_result(bob, "denied")
         self.assertEqual(self.node.agent.seen, [])
 
-    def test_only_matching_channels_leave_the_fast_path(self):
+    def test_only_matching_channels_are_selected(self):
         self.assertTrue(self.core.hooks.selects(kinds.PUBLISH, "room.1"))
         self.assertFalse(self.core.hooks.selects(kinds.PUBLISH, "news"))
 

@@ -47,9 +47,9 @@ from relay.config.mqtt import Mqtt
 from relay.config.teleport import Teleport
 from relay.config.tunnels import Tunnels
 from relay.core.authorization import AccessRequest, access_requests_of
-from relay.core.fastpath import route_cache
 from relay.core.identity import Identity
 from relay.core.permissions import ACTIONS, permissions_for
+from relay.core.run_policy import ALLOWED_FLAGS
 from relay.dialects import registry
 from relay.dialects.mqtt import codec as mqtt_codec
 from relay.http.site import Site
@@ -66,8 +66,7 @@ from relay.test.support.fixtures.authorizer import Authorizer
 from relay.test.support.fixtures.listener import CLIENT, MASK, ListenerHarness, binary_stream, json_lines, request_head
 from relay.test.support.fixtures.majula_web import LOCAL_ADDRESS
 from relay.test.support.fixtures.queue import QueueCore
-from relay.test.support.models.fastpath_twins import Twins
-from relay.test.support.requirements import require
+from relay.test.support.models.twins import Twins
 from relay.test.support.samples import cable_packets, fabrica_packets
 from relay.test.support.samples import teleport_frames as teleport_samples
 from relay.wire import kinds
@@ -542,11 +541,8 @@ class FrameTargetTests(SynchronousTestCase):
 generate(FrameTargetTests, FRAMES)
 
 
-class FastPathTests(SynchronousTestCase):
-    """The C fast path delivers what is allowed, and leaves the rest to Python, whatever it has cached."""
-
-    def setUp(self):
-        require("extensions")
+class RunTests(SynchronousTestCase):
+    """A run is delivered or denied as a whole, whatever an earlier client was allowed."""
 
     def check(self, message, needs):
         twins = Twins()
@@ -554,22 +550,24 @@ class FastPathTests(SynchronousTestCase):
         bob.send(frame(kinds.SUBSCRIBE, "news"), frame(kinds.REGISTER, "sum"))
         lacking = [(permit, False) for permit in all_but_one(*needs)]
         for permit, allowed in ((EVERYTHING, True), *lacking, (only(*needs), True)):
-            twins.both(lambda side, permit=permit: setattr(side.core, "permit", permit))
+            twins.permit(permit)
             client = twins.client("tcp", "eve")
             bob.take()
             client.take()
-            routed_in_python = client.send(message, msgspec.structs.replace(message, seq=2))
+            run_lengths = client.send(message, msgspec.structs.replace(message, seq=2))
             denials = [message for message in client.take() if message.get(kinds.ERROR_CODE) == errors.Denied.code]
-            self.assertEqual((routed_in_python, len(bob.take()), len(denials)), (0, 2, 0) if allowed else (2, 0, 2))
+            self.assertEqual((len(bob.take()), len(denials)), (2, 0) if allowed else (0, 2))
+            if allowed:
+                self.assertEqual(run_lengths, [2])
 
 
-FAST = {
+RUNS = {
     "publish": (frame(kinds.PUBLISH, "news"), (PUBLISH,)),
     "call": (frame(kinds.PULL, "sum"), (CALL,)),
     "push_user": (frame(kinds.PUSH, "note", user="bob"), (PUSH_USER,)),
     "push_to_a_procedure_of_a_user": (frame(kinds.PUSH, "sum", user="bob"), (PUSH_USER, PUSH)),
 }
-generate(FastPathTests, FAST)
+generate(RunTests, RUNS)
 
 
 # --- admin operations -------------------------------------------------------------------------------------------------
@@ -686,14 +684,16 @@ class CoverageTests(SynchronousTestCase):
 
     def test_every_frame_kind(self):
         covered = {message.kind for message, *_ in FRAMES.values()}
-        self.assertEqual(covered | NEEDS_NO_PERMISSION, set(World(self, Permit()).core.router.handlers))
+        routed = {*World(self, Permit()).core.router.handlers, *ALLOWED_FLAGS, kinds.ERROR}
+        self.assertEqual(covered | NEEDS_NO_PERMISSION, routed)
 
     def test_every_action(self):
         covered = {request.action for rows in PROTOCOLS.values() for row in rows.values() for request in row.needs}
         self.assertEqual(covered, set(ACTIONS))
 
-    def test_every_frame_kind_of_the_fast_path(self):
-        self.assertEqual({message.kind for message, _ in FAST.values()}, set(route_cache.ACTIONS))
+    def test_every_frame_kind_that_forms_runs(self):
+        """A reply needs no permission."""
+        self.assertEqual({message.kind for message, _ in RUNS.values()}, set(ALLOWED_FLAGS) - {kinds.REPLY})
 
     def test_every_operation_that_names_a_target(self):
         fields = {"channel", "channels", "queue", "procedure"}

@@ -55,11 +55,11 @@ class PublicationOrderTests(LargeRoomTestCase):
         self.wait_for_batch()
         self.assertEqual(self.received_kinds(), [kinds.JOINED, kinds.EVENT])
 
-    def test_join_precedes_a_publication_on_the_fast_path(self):
+    def test_join_precedes_a_publication_from_a_listener(self):
         listener = ListenerHarness()
         listener.listener_context.gate = self.core.gate
         join_hall = binary_stream(write(kinds.HELLO, {}), write(kinds.SUBSCRIBE, {}, seq=1, name="hall"))
-        listener.connect().feed(join_hall)  # The C code needs a real connection among the first members.
+        listener.connect().feed(join_hall)
         for watcher in self.watchers:
             watcher.send(kinds.SUBSCRIBE, "hall", WATCHED)
         self.discard_events()

@@ -16,11 +16,12 @@ from relay.admin.schema.messages import Publish
 from relay.config import ChannelHistory, ChannelRule, Config, Limits
 from relay.config.store import Store
 from relay.core.observers import MessageObserver
+from relay.core.publication_counter import PublicationCounter
 from relay.interfaces.records import HistoryQuery
 from relay.node.bridges.outbox_rows import OutboxExecutor
 from relay.store.memory.store import MemoryStore
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.fastpath import FastPathCase, request_with
+from relay.test.support.fixtures.twins import TwinsCase, request_with
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -46,6 +47,15 @@ class Recorder(MessageObserver):
         self.calls.append(("stored", event.name))
 
 
+class RecordingCounter(PublicationCounter):
+    def __init__(self, keys):
+        super().__init__()
+        self._keys = keys
+
+    def add(self, key, count=1):
+        self._keys += [key] * count
+
+
 class Node:
     """A core with the real in-memory store, an outbox's executor, and a subscriber to everything."""
 
@@ -55,7 +65,7 @@ class Node:
         store = MemoryStore(Store(channels_max=channels_max), lambda: int(core.hub.unix_time() * 1000), bytes)
         core.memory = store.history
         self.counted = []
-        core.hub.metrics.publications = SimpleNamespace(end_batch=lambda count: None, add=self.counted.append)
+        core.hub.metrics.publications = RecordingCounter(self.counted)
         self.refusals = []
         core.hub.on_refused = lambda session, message, error: self.refusals.append(error.label)
         service = SimpleNamespace(hub=core.hub, router=core.router, dispatcher=AdminDispatcher(core.clock))
@@ -309,12 +319,11 @@ class PublishingDuringDeliveryTests(SynchronousTestCase):
         self.assertEqual(self.core.node.publish("default", Message(kinds.PUBLISH, "kept.a")), 1)
 
 
-class FastPathDuringDeliveryTests(FastPathCase):
+class FrameDuringDeliveryTests(TwinsCase):
     def test_frame_that_arrives_during_a_delivery_follows_the_batch(self):
         self.bob.send(request_with(kinds.SUBSCRIBE, "kept"))
         self.ann.send(Message(kinds.PUBLISH, "kept", b"first"))
-        self.assertEqual(self.ann.send(Message(kinds.PUBLISH, "kept", b"on the fast path")), 0)
-        side = self.twins.sides[0]
+        side = self.twins.together
         frame = self.ann.written(Message(kinds.PUBLISH, "kept", b"x"))
 
         def on_stored(event):

@@ -2,8 +2,6 @@
 
 from relay.config import Config, PushRule
 from relay.config.auth import Permit
-from relay.core.fastpath.route_cache import FastPath
-from relay.core.permissions import permissions_for
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.wire import kinds
 
@@ -73,14 +71,3 @@ class SameNodeTests(PushCase):
 
 class OtherNodeTests(SameNodeTests):
     sender_node = 2
-
-
-class FastPathTests(PushCase):
-    def permits(self, name):
-        core = self.all.cores[1]
-        route = FastPath(core.hub, core.router).cache_route(bytes([kinds.PUSH]) + name.encode())
-        return route.permits(permissions_for(SENDER, "eve"), "shop")
-
-    def test_push_that_may_need_call_is_left_to_python(self):
-        self.start()
-        self.assertEqual([self.permits(name) for name in ("shop.refund", "shop.price")], [False, True])

@@ -62,7 +62,7 @@ class DeliveryLimitTests(SynchronousTestCase):
         self.ann.send(kinds.PUSH, "news", all=True)
         self.assertEqual(self.publish(self.ann).kind, kinds.ERROR)
 
-    def test_fast_path_does_not_bypass_the_limit(self):
+    def test_run_does_not_bypass_the_limit(self):
         listener = ListenerHarness()
         listener.listener_context.gate = self.core.gate
         transport = listener.connect()

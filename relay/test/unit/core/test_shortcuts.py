@@ -4,9 +4,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import ChannelHistory, ChannelRule, Config
 from relay.core.channels.shortcuts import SHORTCUTS_BY_SETTING, Shortcut, allowed_shortcuts
-from relay.core.fastpath.route_cache import FastPath
-from relay.test.support.fixtures.core import Core
+from relay.test.support.models.twins import Twins
 from relay.wire import kinds
+from relay.wire.message import Message
 
 
 class FutureRule(ChannelRule, frozen=True, kw_only=True):
@@ -30,18 +30,19 @@ class ShortcutTests(SynchronousTestCase):
 
     def test_shortcut_must_suit_every_changed_setting(self):
         rule = ChannelRule(pattern="a", echo=False, presence=False, history=ChannelHistory(ttl_s=1))
-        self.assertEqual(allowed_shortcuts(rule), Shortcut.DECODE_PLAIN)
+        self.assertEqual(allowed_shortcuts(rule), Shortcut.RUN | Shortcut.DECODE_PLAIN)
 
     def test_listed_settings_exist(self):
         settings = {*ChannelRule.__struct_fields__, *(f"history.{name}" for name in ChannelHistory.__struct_fields__)}
         self.assertEqual(SHORTCUTS_BY_SETTING.keys() - settings, set())
 
-    def is_handled_in_c(self, **settings):
-        rule = FutureRule(pattern="a", **settings)
-        core = Core(Config(channels=(rule,)))
-        return FastPath(core.hub, core.router).cache_route(bytes([kinds.PUBLISH]) + b"a").is_eligible
+    def run_lengths(self, **settings):
+        twins = Twins(Config(channels=(FutureRule(pattern="a", **settings),)))
+        publisher = twins.client()
+        publisher.send(Message(kinds.PUBLISH, "a"))  # This opens the history's store.
+        return publisher.send(*[Message(kinds.PUBLISH, "a")] * 2)
 
-    def test_new_setting_keeps_publications_out_of_c(self):
-        for history in (None, ChannelHistory(kind="memory"), ChannelHistory(kind="durable")):
-            self.assertTrue(self.is_handled_in_c(history=history), history)
-            self.assertFalse(self.is_handled_in_c(history=history, signed=True), history)
+    def test_new_setting_forbids_runs(self):
+        for history in (None, ChannelHistory(kind="durable")):
+            self.assertEqual(self.run_lengths(history=history), [2], history)
+            self.assertEqual(self.run_lengths(history=history, signed=True), [1, 1], history)

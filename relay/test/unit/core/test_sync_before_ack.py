@@ -14,9 +14,9 @@ from relay.dialects.mqtt.packets import PUBACK, PUBREC, V5
 from relay.errors import BadBody, Full
 from relay.node.workers.session_writes import RemoteSessionWrites, SessionWriteServer
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fixtures.fastpath import FastPathCase
 from relay.test.support.fixtures.mqtt import MqttNode, publish
 from relay.test.support.fixtures.session_store import FakeSessionStore
+from relay.test.support.fixtures.twins import TwinsCase
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -273,28 +273,29 @@ class SingleProcessTests(PublisherTests, SynchronousTestCase):
         self.assertEqual(self.payloads_after_crash(), [b"x"])
 
 
-class FastPathTests(FastPathCase):
+class RunTests(TwinsCase):
     def subscribe_device(self, topic):
-        self.connect_clients(alone=True)
-        self.disk = FakeSessionStore()
-        node = MqttNode(self.disk, core=self.twins.sides[0].core)
-        self.assertEqual(self.publish(), 0)  # The route is now cached.
-        self.ann.take()
-        leave_subscribed(node, topic)
-        self.disk.at_once = False
+        self.connect_clients()
+        self.publish()  # Nothing that is cached for this may outlast the subscription.
+        self.disks = [FakeSessionStore() for _ in self.twins.sides]
+        for side, disk in zip(self.twins.sides, self.disks, strict=True):
+            leave_subscribed(MqttNode(disk, core=side.core), topic)
+            disk.at_once = False
 
     def publish(self):
-        return self.ann.send(Message(kinds.PUBLISH, "room", b"x", seq=5))
+        """Publish twice in one read, and return the numbers of sessions reached in the replies so far."""
+        self.ann.send(*(Message(kinds.PUBLISH, "room", b"x", seq=seq) for seq in (5, 6)))
+        return [reply.get(kinds.REACHED) for reply in self.ann.take()]
 
-    def test_cached_route_waits_for_a_new_stored_subscriber(self):
+    def test_run_waits_for_a_new_stored_subscriber(self):
         for topic in ("room", "+"):
             self.subscribe_device(topic)
-            self.publish()
-            self.assertEqual(self.ann.take(), [])
-            self.disk.complete_writes()
+            self.assertEqual(self.publish(), [])
+            for disk in self.disks:
+                disk.complete_writes()
             self.twins.agree()
-            self.assertEqual([reply.get(kinds.REACHED) for reply in self.ann.take()], [2])
+            self.assertEqual([reply.get(kinds.REACHED) for reply in self.ann.take()], [2, 2])
 
-    def test_other_channels_stay_on_the_fast_path(self):
+    def test_other_channels_do_not_wait(self):
         self.subscribe_device("other/#")
-        self.assertEqual(self.publish(), 0)
+        self.assertEqual(self.publish(), [1, 1])

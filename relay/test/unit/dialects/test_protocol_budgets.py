@@ -1,4 +1,4 @@
-"""``user_budget`` applies to every protocol, and on the C fast path."""
+"""``user_budget`` applies to every protocol, and to runs of frames."""
 
 from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
@@ -12,9 +12,9 @@ from relay.dialects.wamp.codes import CALL, PUBLISH, PUBLISHED, RESULT
 from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.centrifuge import CentrifugeNode
 from relay.test.support.fixtures.core import Core, FakeClient
-from relay.test.support.fixtures.fastpath import PUSH, SAFE, FastPathCase
 from relay.test.support.fixtures.mqtt import PUBACK, V5, MqttNode
 from relay.test.support.fixtures.session_store import FakeSessionStore
+from relay.test.support.fixtures.twins import PUSH, SAFE, TwinsCase, replies_to
 from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
 from relay.wire.handshake import Hello, write
@@ -136,37 +136,35 @@ class CentrifugeTests(SynchronousTestCase):
         self.assertIn("user_budget.names_per_hour_max", str(client.ask(publish={"channel": "kept:b", "data": 1})))
 
 
-class FastPathTests(FastPathCase):
+class RunTests(TwinsCase):
     def setUp(self):
         super().setUp()
         self.connect_clients(config=CONFIG)
-        self.stored = [Message(kinds.PUBLISH, "kept", b"1"), *SAFE]
 
     def errors(self):
-        self.twins.agree()
         return [message.body.decode() for message in self.ann.take() if message.kind == kinds.ERROR]
 
-    def test_free_messages_stay_on_the_fast_path(self):
-        self.assertEqual(self.python_path_kinds(), {"pull", "push"})
+    def test_free_publications_form_runs(self):
+        self.assertEqual(self.ann.send(*[Message(kinds.PUBLISH, "room")] * 3), [3])
 
     def test_histories_are_charged(self):
-        self.ann.send(*self.stored)
-        self.assertEqual(["user_budget.names_per_hour_max" in error for error in self.errors()], [True] * len(SAFE))
+        self.ann.send(Message(kinds.PUBLISH, "kept", b"1"), SAFE, SAFE, SAFE)
+        self.assertEqual(["user_budget.names_per_hour_max" in error for error in self.errors()], [True] * 3)
 
-    def test_calls_are_counted_until_a_reply_on_the_fast_path(self):
-        self.ann.send(self.pull(), self.pull())
+    def test_calls_are_counted_until_their_reply(self):
+        self.ann.send(*self.calls(2))
         self.assertEqual(len(self.errors()), 1)
-        self.assertEqual(self.bob.send(*self.answers(self.bob)), 0)
-        self.ann.send(self.pull())
+        self.bob.send(*replies_to(self.bob))
+        self.ann.send(*self.calls(1))
         self.assertEqual(self.errors(), [])
 
-    def test_back_end_stays_on_the_fast_path_without_opening_it_to_users(self):
+    def test_back_end_forms_runs_where_users_are_charged_singly(self):
         identity = Identity("", "default", backend_permissions(EVERYTHING, ""), "operator")
         for side in self.twins.sides:
             side.core.identify = lambda hello, peer: identity
         backend = self.twins.client()
-        self.assertEqual(backend.send(self.pull(), self.pull(), PUSH), 0)
-        self.assertEqual(self.ann.send(PUSH), 1)
-        backend.send(*SAFE)  # Only Python starts to use a history.
-        self.assertEqual(backend.send(*SAFE), 0)
-        self.assertEqual(self.ann.send(*SAFE), len(SAFE))
+        self.assertEqual(backend.send(*self.calls(2), PUSH, PUSH), [2, 2])
+        self.assertEqual(self.ann.send(PUSH, PUSH), [1, 1])
+        backend.send(SAFE)  # This opens the history's store.
+        self.assertEqual(backend.send(SAFE, SAFE), [2])
+        self.assertEqual(self.ann.send(SAFE, SAFE), [1, 1])

@@ -213,7 +213,7 @@ class WebSocketTests(BinaryTests):
 
 
 class WebSocketWithPingsTests(WebSocketTests):
-    """After a ping, the fast path leaves the rest of a read to the parser."""
+    """A ping divides the messages of a read."""
 
     def encode(self, channels):
         return b"".join(websocket_frames(publication(channel)) + masked(websocket.PING, b"") for channel in channels)
@@ -290,7 +290,7 @@ class PostponedBugTests(SlowFramesCase):
 
 
 class SlowReceiverTests(SlowFramesCase):
-    def test_fast_path_does_not_gather_a_long_batch_for_receivers_that_python_serves(self):
+    def test_runs_are_short_if_a_receiver_takes_one_message_at_a_time(self):
         batched_receiver = self.listen("relay").connect()
         batched_receiver.feed(binary_stream(HELLO, Message(kinds.SUBSCRIBE, "room.0")))
         self.cost_s = 0

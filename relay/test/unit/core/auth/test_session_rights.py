@@ -241,7 +241,7 @@ class ReloadTests(RightsCase):
         self.node.reload(jwt=issuer(permissions={"publish": ["a.*"]}))
         self.denied(guest, kinds.PUBLISH, "b.1")
         self.succeeds(guest, kinds.PUBLISH, "a.1")
-        # The C fast path compares this object with the one that it last saw allowed.
+        # A cache of verdicts may compare this object with the one that it last saw.
         self.assertIsNot(guest.connection.session.identity.permissions, before)
 
     def test_subscriptions_of_the_issuer_are_replaced(self):

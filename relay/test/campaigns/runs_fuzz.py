@@ -1,15 +1,15 @@
-"""Fuzzes the C fast path by sending valid and mutated frames to ``Twins`` while the nodes' state keeps changing.
+"""Sends valid and mutated frames to ``Twins`` while the nodes' state keeps changing.
 
-python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0] [--part NAME]
-    both nodes must agree after every read; the parts are one node, a cluster and MQTT
-python -m relay.test.campaigns.fastpath_fuzz --mutated 10000000
-    one node, for use with AddressSanitizer (``bin/sanitized``)
+Frames must give the same results singly and in runs, and nothing may be logged as a bug.
+
+python -m relay.test.campaigns.runs_fuzz [--seconds 60 | --walks 200] [--seed 0] [--part NAME]
+
+The parts are one node, a cluster, MQTT, and the decoders alone, which get through far more mutated frames.
 """
 
 from __future__ import annotations
 
 import argparse
-import bisect
 import itertools
 import random
 import time
@@ -18,18 +18,16 @@ from collections.abc import Callable
 import msgspec
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogBeginner
 
+from relay.compiled import describe_build
 from relay.config import Config, Limits, Slow, Timing
 from relay.config.auth import Permit
-from relay.core.fastpath import extension
-from relay.core.hub import Hub
-from relay.core.observers import MessageObserver
-from relay.core.sessions.session import Session
+from relay.dialects.relay_v1 import BinaryMessages, JsonMessages
 from relay.errors import RemoteProtocolError
 from relay.internode import codec
-from relay.test.campaigns import fastpath_fuzz_mqtt
-from relay.test.support.models.fastpath_links import Linked
-from relay.test.support.models.fastpath_twins import ANYTHING, FORMS, Client, Side, Twins
+from relay.test.campaigns import runs_fuzz_mqtt
+from relay.test.support.models.twins import ANYTHING, FORMS, Client, Guest, Marker, Side, Twins
 from relay.wire import internode, kinds
+from relay.wire.frame_decoder import FrameDecoder
 from relay.wire.internode import Target
 from relay.wire.message import Message
 from relay.wire.senders import sender_of
@@ -67,6 +65,19 @@ STALENESS_FIELDS = (
     {kinds.TTL_MS: 0},
     {kinds.TTL_MS: 2**56 - 1},
 )
+FRAGMENTS = (
+    b"",
+    b"\0",
+    b"0",
+    b"9999999999",
+    b" ",
+    b"}",
+    b'"',
+    b',"seq":1',
+    b',"user":"eve"',
+    b',"body":1',
+    b',"a":{"b":1',
+)
 CLIENTS = 7
 MUTATED = 0.01
 """The fraction of a walk's frames that is mutated. It is small because many of them end their connection."""
@@ -88,58 +99,24 @@ def configuration(rng: random.Random) -> Config:
     )
 
 
-class Marker:
-    """A plugin that changes the bodies of the messages with one name, so that a skipped hook shows in the output."""
-
-    def __init__(self, name: str) -> None:
-        self.name = f"marker-{name}"
-        self.message_names = [name]
-
-    def before_message(self, session: Session, message: Message) -> Message:
-        return msgspec.structs.replace(message, body=b"7")
-
-
-class Sampler(MessageObserver):
-    """Records the body of every fifth publication, push or call."""
-
-    def __init__(self, hub: Hub) -> None:
-        self.hub = hub
-        self.sampled: list[bytes] = []
-        hub.sample_gap = 5
-        hub.observers.add(self)
-
-    def selects(self, kind: int, name: str) -> bool:
-        return False
-
-    def accepted(self, session: Session, message: Message) -> None:
-        gap = self.hub.sample_gap
-        if gap is not None and message.kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL):
-            if gap == 1:
-                self.sampled.append(message.body)
-            self.hub.sample_gap = gap - 1 or 5
-
-
 class Walk:
     """A random sequence of reads and changes, applied to both nodes."""
 
-    def __init__(self, seed: int, alone: bool = False) -> None:
+    nodes = 1
+
+    def __init__(self, seed: int) -> None:
         rng = self.rng = random.Random(seed)
-        self.twins = Twins(configuration(rng), alone)
+        self.twins = Twins(configuration(rng), self.nodes)
         self.seq = 0
         self.unhooked = ["room", "kept", "safe", "add", "far.*", "m"]
-        self.prepare()
+        if rng.random() < 0.1:
+            self.twins.both(Side.trace)
         self.clients = [self.arrive() for _ in range(CLIENTS)]
-
-    def prepare(self) -> None:
-        """Set up the nodes before the first client connects."""
-        if self.rng.random() < 0.3:
-            self.twins.both(lambda side: Sampler(side.core.hub))
 
     def arrive(self, was: Client | None = None) -> Client:
         """Connect a client with random subscriptions and registrations."""
         rng = self.rng
-        permit = NARROW if rng.random() < 0.15 else ANYTHING
-        self.twins.both(lambda side: setattr(side.core, "permit", permit))
+        self.twins.permit(NARROW if rng.random() < 0.15 else ANYTHING)
         form = rng.choice(("tcp", "ws", "browser", "browser", *FORMS))
         client = self.twins.client(form, rng.choice(USERS), rng.random() < 0.7, was)
         offer = Message(kinds.REGISTER, "many", b'{"policy":"round_robin"}', kinds.JSON)
@@ -152,9 +129,8 @@ class Walk:
         rng = self.rng
         place = rng.randrange(CLIENTS)
         client = self.clients[place]
-        transport = self.twins.sides[0].transports[client.number]
-        if transport.ended or transport.gone:
-            self.twins.both(lambda side: side.transports[client.number].lose())
+        if client.is_closed:
+            client.lose()
             self.clients[place] = self.arrive(client)
         elif rng.random() < 0.005 and self.unhooked:
             name = self.unhooked.pop(rng.randrange(len(self.unhooked)))
@@ -163,10 +139,8 @@ class Walk:
             self.change(client)
         else:
             messages = [message for _ in range(rng.randint(1, 3)) for message in self.streak(client)]
-            client.feed(
-                b"".join(self.written(client, message) for message in messages), rng.choice((0, 0, 0, 0, 97, 700))
-            )
-        self.twins.agree()
+            frames = [self.written(client, message) for message in messages]
+            client.write(*frames, step=rng.choice((0, 0, 0, 0, 97, 700)))
 
     def written(self, client: Client, message: Message) -> bytes:
         """Encode ``message`` as a frame, and occasionally corrupt it."""
@@ -180,12 +154,8 @@ class Walk:
         data = bytearray(client.written(message) if outside else client.encoded(message))
         head = 150 if client.form == "browser" else 12 + len(message.name) + 16 * bool(message.fields)
         at = rng.randrange(min(len(data), 8 if outside else head))
-        # Keep text frames complete: Python rejects invalid UTF-8 as it arrives, and the fast path waits for the rest.
-        keep_length = outside and client.form == "browser"
-        if keep_length and at < 4:
-            at = 0
         data[at] = rng.choice((0, 1, 255, data[at] ^ 1 << rng.randrange(8), rng.randrange(256), *b' ",\\'))
-        if rng.random() < 0.02 and not keep_length:
+        if rng.random() < 0.02:
             del data[rng.randrange(len(data)) :]
         return bytes(data) if outside else client.framed(bytes(data))
 
@@ -195,7 +165,10 @@ class Walk:
         what = rng.random()
         if what < 0.25:
             calls = [message for message in client.take() if message.kind == kinds.PULL and rng.random() < 0.9]
-            return [self.varied(Message(kinds.REPLY, seq=call.seq)) for call in calls or [Message(0, seq=1)]]
+            return [
+                self.varied(Message(kinds.REPLY, codec=kinds.JSON, seq=call.seq))
+                for call in calls or [Message(0, seq=1)]
+            ]
         if what < 0.32:
             received = max(0, client.received + rng.choices((0, -1, -5, 1), (20, 5, 5, 1))[0])
             return [Message(rng.choice((kinds.PING, kinds.PONG)), fields={kinds.RECEIVED: received})]
@@ -216,17 +189,25 @@ class Walk:
         else:
             first = Message(kinds.PUBLISH, rng.choice(CHANNELS))
         if self.seq % 8 == 7:
-            first.flags = kinds.NO_COUNT
+            first.flags = rng.choice((kinds.NO_COUNT, kinds.NO_ECHO, kinds.UNRELIABLE))
+        if rng.random() < 0.15:
+            first.fields = {**(first.fields or {}), kinds.METADATA: rng.choice(METADATA)}
+        first.codec = rng.choice((kinds.RAW, kinds.TEXT, kinds.JSON, kinds.JSON))
+        first.seq = int(first.kind == kinds.PULL or rng.random() < 0.4)
         return [self.varied(first) for _ in range(rng.choice((1, 1, 2, 3, 8, 8, 70 if rng.random() < 0.3 else 4)))]
 
     def varied(self, first: Message) -> Message:
-        """Copy ``first`` with a random body, and occasionally with a feature that the fast path does not handle."""
+        """Copy ``first`` with a random body, and occasionally with a flag or a field that ends a run."""
         rng = self.rng
-        message = msgspec.structs.replace(first, body=b"1" * rng.choice(SIZES), codec=rng.randrange(3))
-        if first.kind == kinds.PULL or (first.kind != kinds.REPLY and rng.random() < 0.3):
+        message = msgspec.structs.replace(first, body=b"1" * rng.choice(SIZES))
+        if rng.random() < 0.03:
+            message.codec = rng.randrange(3)
+        if first.kind != kinds.REPLY and bool(first.seq) == (rng.random() < 0.98):
             self.seq += rng.random() < 0.98
             message.seq = self.seq
-        odd = rng.random()
+        elif first.kind != kinds.REPLY:
+            message.seq = 0
+        odd = rng.random() * 3
         if odd < 0.02:
             message.flags = rng.choice((kinds.MORE, kinds.NO_ECHO, kinds.LATEST, kinds.RETAINED))
         elif odd < 0.04:
@@ -276,41 +257,27 @@ class Walk:
                 if not deferred.called:
                     deferred.callback(None)
 
-        def producer(side: Side, paused: bool) -> None:
-            outbox = side.transports[client.number].producer
-            if outbox is not None:
-                outbox.pauseProducing() if paused else outbox.resumeProducing()
-
-        self.twins.both(
-            rng.choice(
-                (
-                    handlers_go_on,
-                    lambda side: side.core.store(),
-                    lambda side: side.core.store(),
-                    lambda side: side.core.store(),
-                    lambda side: side.core.pass_time(0.15),
-                    lambda side: side.core.hub.reconfigure(config),
-                    lambda side: side.transports[client.number].lose(),
-                    lambda side: producer(side, True),
-                    lambda side: producer(side, False),
-                    lambda side: producer(side, False),
-                )
-            )
+        changes = (
+            handlers_go_on,
+            *[Side.store] * 3,
+            lambda side: side.core.pass_time(0.15),
+            lambda side: side.core.hub.reconfigure(config),
+            lambda side: side.transports[client.number].lose(),
         )
+        if rng.random() < 0.3:
+            client.pause(rng.random() < 0.33)
+        else:
+            self.twins.both(rng.choice(changes))
 
 
 class ClusterWalk(Walk):
     """A walk on one of three nodes. The other nodes' clients take part, and links fail and carry corrupted records."""
 
-    def prepare(self) -> None:
-        super().prepare()
-        self.nodes = {side: Linked(side, side is self.twins.sides[0]) for side in self.twins.sides}
-        self.guests = {
-            side: [harness.eve, harness.cluster.connect(2, "bob"), harness.cluster.connect(3, "eve")]
-            for side, harness in self.nodes.items()
-        }
-        self.asked: list[list[int]] = [[], [], []]
-        """The seq of each call that a guest has not answered yet."""
+    nodes = 3
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.guests = [Guest(self.twins, node, user) for node, user in ((2, "eve"), (2, "bob"), (3, "eve"))]
 
     def step(self) -> None:
         choice = self.rng.random()
@@ -322,29 +289,15 @@ class ClusterWalk(Walk):
             self.corrupted_record()
         else:
             node = self.rng.choice((2, 3))
-            for harness in self.nodes.values():
-                harness.cluster.partition(node)
-            self.twins.both(lambda side: self.nodes[side].cluster.join(node))
-        self.twins.agree()
-        received = [[guest.receive() for guest in guests] for guests in self.guests.values()]
-        assert received[0] == received[-1], "the other nodes' clients received different messages"
-        for call_seqs, messages in zip(self.asked, received[0], strict=True):
-            call_seqs += [message.seq for message in messages if message.kind == kinds.PULL]
-        states = [harness.state() for harness in self.nodes.values()]
-        assert states[0] == states[-1], f"the links differ: {states[0]!r:.2000} and {states[-1]!r:.2000}"
+            self.twins.both(lambda side: side.cluster.partition(node))
+            self.twins.both(lambda side: side.cluster.join(node))
 
     def guest_sends(self) -> None:
-        """Have a client of another node send frames."""
-        rng = self.rng
-        number = rng.randrange(len(self.asked))
-        messages = [self.varied(Message(kinds.REPLY, seq=seq)) for seq in self.asked[number]]
-        self.asked[number].clear()
-        messages += [self.interest()] if rng.random() < 0.3 else self.requests()
-        for side, guests in self.guests.items():
-            with side.running():
-                for message in messages:
-                    fields = None if message.fields is None else dict(message.fields)
-                    guests[number].connection.receive(msgspec.structs.replace(message, fields=fields))
+        """Have a client of another node answer its calls, and send other frames."""
+        guest = self.rng.choice(self.guests)
+        calls = [message for message in guest.take() if message.kind == kinds.PULL]
+        replies = [self.varied(Message(kinds.REPLY, seq=call.seq)) for call in calls]
+        guest.send(*replies, *([self.interest()] if self.rng.random() < 0.3 else self.requests()))
 
     def corrupted_record(self) -> None:
         """Deliver a record with one changed byte, between two valid ones."""
@@ -364,66 +317,59 @@ class ClusterWalk(Walk):
         records = [codec.message_record(b"default", message, packed, number, op) for number in numbers]
         at = rng.choice([index for index in range(len(records[1])) if index != 4])  # byte 4 is the op
         records[1] = records[1][:at] + bytes((records[1][at] ^ rng.randrange(1, 256),)) + records[1][at + 1 :]
-        failures = []
-        for side, linked in self.nodes.items():
-            with side.running():
-                try:
-                    linked.exchange.peers.received(2, codec.join_records(records))
-                except RemoteProtocolError as error:
-                    failures.append(str(error))
-        assert failures in ([], failures[:1] * len(self.nodes)), f"only one node rejected a record: {failures}"
+
+        def receive(side: Side) -> None:
+            try:
+                side.cluster.messages[1].peers.received(2, codec.join_records(records))
+            except RemoteProtocolError as error:
+                side.observed.append(str(error))
+
+        self.twins.both(receive)
 
 
-def mutate(seed: int, reads: int = 10_000) -> int:
-    """Feed mutated and truncated frames directly to a busy node's fast path, and return how many it examined.
+def decode_singly(decoder: FrameDecoder, frames: list[bytes]) -> list[Message | str]:
+    """Return the message or the error for each frame."""
+    results: list[Message | str] = []
+    for frame in frames:
+        try:
+            results.append(decoder.decode(frame))
+        except RemoteProtocolError as error:
+            results.append(str(error))
+    return results
 
-    Frames that the fast path leaves to the Python decoder are skipped, because they would end the connection.
-    """
-    walk = Walk(seed, alone=True)
-    for _ in range(20):
-        walk.step()
+
+def decode_in_runs(decoder: FrameDecoder, frames: list[bytes]) -> list[Message | str]:
+    """Like ``decode_singly``, but read as many frames at a time as the decoder will."""
+    results: list[Message | str] = []
+    while len(results) < len(frames):
+        try:
+            results += decoder.read_run(frames, len(results)).messages()
+        except RemoteProtocolError as error:
+            results.append(str(error))
+    return results
+
+
+def compare_decoders(seed: int, reads: int = 1000) -> None:
+    """Decode runs of which many frames are mutated. A connection would end at the first that is malformed."""
+    walk = Walk(seed)
     rng = walk.rng
-    side = walk.twins.sides[0]
-    seen = 0
-    clients = [client for client in walk.clients if client.form != "json"]
-    good = [
-        message
-        for client in clients
-        for _ in range(20)
-        for message in walk.streak(client)[:3]
-        if len(message.body) < 400
-    ]
-    for number in range(reads if clients else 0):
-        client = clients[number % len(clients)]
-        connection = side.transports[client.number].protocol.connection
-        if connection is None or connection.session is None:
-            for transport in side.transports:
-                transport.clear()
-            side.transports[client.number].lose()
-            anew = clients[number % len(clients)] = walk.twins.client(client.form, rng.choice(USERS))
-            anew.feed(anew.written(*(walk.interest() for _ in range(6))))
-            continue
-        answers = [Message(kinds.REPLY, seq=seq) for seq in itertools.islice(connection.session.incoming_calls, 4)]
-        frames = [_changed(client, frame, rng) for frame in (*answers, *rng.choices(good, k=rng.choice((1, 2, 12))))]
-        while frames and not connection.peer.ended:
-            at = extension.run(side.core.gate.fast_path, connection, b"".join(frames), 100_000, client.masks)
-            taken = 1 + bisect.bisect_right(list(itertools.accumulate(map(len, frames))), at)
-            seen += min(taken, len(frames))
-            del frames[:taken]
-        if number % 50 == 0:
-            side.core.store()
-            side.core.pass_time(0.05)
-            for session in side.core.hub.sessions.values():
-                session.acknowledge(session.sent)
-    return seen
+    for _ in range(reads):
+        decoder = rng.choice((BinaryMessages, JsonMessages))(frame_bytes_max=2000)
+        frames = [decoder.encode(message) for message in walk.requests()[:8]]
+        if rng.random() < 0.3:  # An unusual header must be repeated to begin a run.
+            frames[:1] = [_mutated(frames[0], rng)] * 2
+        frames = [_mutated(frame, rng) if rng.random() < 0.4 else frame for frame in frames]
+        assert decode_singly(decoder, frames) == decode_in_runs(decoder, frames), f"the results differ for {frames}"
 
 
-def _changed(client: Client, message: Message, rng: random.Random) -> bytes:
-    """Encode ``message`` with one byte changed in or near its header or the transport's. It may be truncated too."""
-    frame = bytearray(client.written(message))
-    chance = rng.getrandbits(32)
-    frame[(chance >> 8) % min(len(frame), 150 if client.form == "browser" else 40)] ^= chance & 0xFF or 1
-    return bytes(frame[: (chance >> 16) % len(frame) + 1] if chance >> 26 == 0 else frame)
+def _mutated(frame: bytes, rng: random.Random) -> bytes:
+    """Change, insert or remove some bytes in or near the header or the end of ``frame``, or truncate it."""
+    distance = rng.randrange(min(len(frame), 100) + 1)
+    at = distance if rng.random() < 0.7 else len(frame) - min(distance, rng.randrange(4))
+    if rng.random() < 0.03:
+        return frame[:at]
+    inserted = rng.choice((rng.randbytes(1), rng.choice(FRAGMENTS)))
+    return frame[:at] + inserted + frame[at + rng.randrange(2) :]
 
 
 def agree(walk: Walk) -> None:
@@ -435,7 +381,8 @@ def agree(walk: Walk) -> None:
 PARTS: dict[str, Callable[[int], None]] = {
     "node": lambda seed: agree(Walk(seed)),
     "cluster": lambda seed: agree(ClusterWalk(seed)),
-    "mqtt": fastpath_fuzz_mqtt.agree,
+    "mqtt": runs_fuzz_mqtt.agree,
+    "decoders": compare_decoders,
 }
 """Each function runs one walk with the given seed."""
 
@@ -443,31 +390,33 @@ PARTS: dict[str, Callable[[int], None]] = {
 def main() -> None:
     """Run a campaign."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--walks", type=int, default=200)
-    parser.add_argument("--seed", type=int, default=0)
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--walks", type=int, default=200, help="run so many seeds")
+    length.add_argument("--seconds", type=float, help="start new seeds for so long")
+    parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--part", choices=PARTS, help="run only this part")
-    parser.add_argument("--mutated", type=int, default=0, help="so many frames with changed bytes, to one node")
     options = parser.parse_args()
-    if extension.prepare is None:
-        raise SystemExit("there is no compiled code: relay was installed without a C compiler, or RELAY_PURE is set")
+
     failures: list[LogEvent] = []
-    observer = lambda event: failures.append(event) if event["log_level"] == LogLevel.critical else None  # noqa: E731
-    globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)  # type: ignore[list-item]  # any callable
-    frames = 0
-    seed = options.seed
-    while frames < options.mutated if options.mutated else seed < options.seed + options.walks:
-        try:
-            if options.mutated:
-                frames += mutate(seed)
-            else:
-                for part in [options.part] if options.part else PARTS:
-                    PARTS[part](seed)
-            assert not failures, formatEvent(failures[0]) + failures[0]["log_failure"].getTraceback()
-        except AssertionError as error:
-            raise SystemExit(f"FAILED with --seed {seed}: {error}") from error
-        seed += 1
-    counted = f"{frames} frames with " if options.mutated else ""
-    print(f"passed: {counted}{seed - options.seed} seeds, {time.process_time():.0f} s of processor time")
+
+    def record_failure(event: LogEvent) -> None:
+        if event["log_level"] == LogLevel.critical:
+            failures.append(event)
+
+    globalLogBeginner.beginLoggingTo([record_failure], redirectStandardIO=False)
+    started_s = time.monotonic()
+    for count in itertools.count(1):
+        seed = options.seed + count - 1
+        for part in [options.part] if options.part else PARTS:
+            try:
+                PARTS[part](seed)
+                assert not failures, formatEvent(failures[0]) + failures[0]["log_failure"].getTraceback()
+            except Exception:
+                print(f"FAILED with --part {part} --seed {seed} --walks 1", flush=True)
+                raise
+        if count >= options.walks if options.seconds is None else time.monotonic() - started_s >= options.seconds:
+            break
+    print(f"passed: {count} seeds, {describe_build()}, {time.process_time():.0f} s of processor time")
 
 
 if __name__ == "__main__":
