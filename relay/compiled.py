@@ -74,6 +74,8 @@ MODULES: Final = (
     "relay.hosting.limits",
     # HTTP, and publishing through it.
     "relay.admin.rest.plain_publish",
+    "relay.core.channels.backend_publisher",
+    "relay.core.sessions.internal_session",
     "relay.http._cached_headers",
     "relay.http.connection",
     "relay.http.exchange",

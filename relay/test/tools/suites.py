@@ -241,7 +241,12 @@ COMPILED_MODULES = frozenset(
 )
 FUZZER_SUFFIXES = ("_fuzz", "_garbage", "_spoofed")
 """With ``--partly-compiled``, those directories and modules run compiled, and so do the modules with these suffixes."""
-NEVER_COMPILED = {}
+NEVER_COMPILED = {
+    "test_backend_publisher.OrderTests.test_large_audience_ends_the_batch": "It patches a constant.",
+    "test_backend_publisher.OrderTests.test_publications_that_follow_each_other_are_not_divided": (
+        "It patches a constant."
+    ),
+}
 """The modules, classes and tests that run uncompiled even with ``--compiled``, each with its reason.
 
 Compiled code refuses a mock for one of its classes, and ignores a patch of its functions. Nothing else is a reason:
