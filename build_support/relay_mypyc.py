@@ -14,9 +14,11 @@ do it in the checkout itself, where the libraries would hide every later change 
 import functools
 import gc
 import hashlib
+import importlib.metadata
 import importlib.util
 import multiprocessing
 import os
+import re
 import runpy
 import shlex
 import shutil
@@ -30,12 +32,14 @@ from pathlib import Path
 
 COMPILES_BY_DEFAULT = True
 """Whether a build without ``RELAY_COMPILE`` compiles, if it can."""
-TYPE_CHECKER_PACKAGES = ("mypy", "mypy-zope", "types-PyYAML")
+TYPE_CHECKER_PACKAGES = ("mypy", "mypy-zope", "types-pyyaml")
 MYPY_OPTIONS = [
     "--config-file=pyproject.toml",
     f"--cache-dir={os.devnull}",
-    # The other modules matter only for their types, and may import extras that are not installed.
+    # The other modules matter only for their types.
     "--follow-imports=silent",
+    # An isolated build has none of the extras.
+    "--ignore-missing-imports",
     # What is redundant depends on the versions of Python and the libraries, which the user chooses.
     "--no-warn-unused-ignores",
     "--no-warn-redundant-casts",
@@ -44,6 +48,8 @@ MYPY_OPTIONS = [
 C_FLAGS = [
     # Only the entry points are exported, so that calls between the files are direct.
     "-fvisibility=hidden",
+    # Calls of Python's own functions then take one jump instead of two.
+    "-fno-plt",
     # Nobody can act on a warning about generated code, and mypyc would make it an error.
     "-w",
 ]
@@ -83,9 +89,25 @@ def give_up(error: CompileError) -> None:
 
 def list_requirements() -> list[str]:
     """Return the packages that compiling needs: the pinned mypy, and relay's dependencies, whose types it reads."""
-    project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
-    pins = [each for each in project["optional-dependencies"]["test"] if each.split("==")[0] in TYPE_CHECKER_PACKAGES]
+    project = _read_project()
+    pins = [each for each in project["optional-dependencies"]["test"] if _name_of(each) in TYPE_CHECKER_PACKAGES]
     return [*pins, *project["dependencies"]]
+
+
+def _list_packages_of_extras() -> list[str]:
+    """Return the import names of the installed libraries that only an extra asks for."""
+    optional = {_name_of(each) for extra in _read_project()["optional-dependencies"].values() for each in extra}
+    optional -= set(map(_name_of, list_requirements()))
+    owners = importlib.metadata.packages_distributions()
+    return [package for package, names in owners.items() if optional.issuperset(map(_name_of, names))]
+
+
+def _read_project() -> dict:
+    return tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
+
+
+def _name_of(requirement: str) -> str:
+    return re.split(r"[^\w.-]", requirement)[0].lower().replace("_", "-")
 
 
 def check_toolchain() -> None:
@@ -198,6 +220,9 @@ def _run_mypyc(directory: Path) -> list:
     options.per_module_options["*.*"] = {"preserve_asts": False}
     for source in sources:
         options.per_module_options[source.module]["preserve_asts"] = True
+    # The tested code must be the same as the shipped code, so it may not depend on which extras are installed.
+    for package in _list_packages_of_extras():
+        options.per_module_options[f"{package}.*"] = {"follow_imports": "skip", "follow_imports_for_stubs": True}
     groups = mypyc.construct_groups(sources, False, True, listing["UNIT"])
     c_files, _, runtime_files = mypyc.generate_c(sources, options, groups, files, compiler_options)
 
