@@ -246,11 +246,12 @@ NEVER_COMPILED = {
     "test_backend_publisher.OrderTests.test_publications_that_follow_each_other_are_not_divided": (
         "It patches a constant."
     ),
+    "test_last_release.InterfaceTests.test_python_names_and_signatures": "It reads the signatures of coroutines.",
 }
 """The modules, classes and tests that run uncompiled even with ``--compiled``, each with its reason.
 
-Compiled code refuses a mock for one of its classes, and ignores a patch of its functions. Nothing else is a reason:
-any other difference is a bug. An entry does not include the subclasses of its class.
+Compiled code refuses a mock for one of its classes, ignores a patch of its functions, and cannot be inspected. Nothing
+else is a reason: any other difference is a bug. An entry does not include the subclasses of its class.
 """
 
 
