@@ -2,14 +2,15 @@
 
 The first node gets one frame per read, so its decoders form no runs either. No time passes between those reads, and
 nothing is flushed. ``Twins.agree`` compares the bytes for each client, every attribute of the sessions and their
-pending calls, the histories and all counters. Nothing is patched, so this also works on the compiled build.
+pending calls, the histories and all counters. No code is patched, so this also works on the compiled build.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 
@@ -18,7 +19,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from relay.app import Application, Context, Reply
-from relay.config import ChannelRule, Config, Handlers, Listener
+from relay.config import ChannelRule, Config, Handlers, Listener, Mqtt
 from relay.config.auth import EVERYTHING, Permit
 from relay.config.history import ChannelHistory
 from relay.config.store import Store
@@ -27,6 +28,8 @@ from relay.core.realm import Registration
 from relay.core.rpc.pending_calls import PendingCall
 from relay.core.sessions.session import Session
 from relay.dialects.mqtt.codec import Reader
+from relay.dialects.wamp import codes as wamp
+from relay.dialects.wamp.encoded_message import PUBLICATIONS
 from relay.errors import ApplicationError, RelayError
 from relay.interfaces import IConnection
 from relay.interfaces.records import HistoryQuery, HistoryResult
@@ -41,6 +44,7 @@ from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import CLIENT, MASK, request_head
+from relay.test.support.fixtures.wamp import ROLES as WAMP_ROLES
 from relay.wire import kinds, websocket
 from relay.wire.binary import BinaryDecoder, decode_frame, encode_frame
 from relay.wire.message import Message, Sender
@@ -52,6 +56,7 @@ FORMS = ("tcp", "joined", "ws", "browser", "json")
 
 ``joined`` is TCP on a reactor that coalesces writes, ``browser`` is JSON over WebSocket, and ``json`` is JSON over TCP.
 """
+PROTOCOLS = ("relay", "websocket", "mqtt", "wamp")
 ANYTHING = msgspec.structs.replace(EVERYTHING, bind=("**",))
 RULES = (
     ChannelRule(pattern="quiet", echo=False),
@@ -186,7 +191,7 @@ class Side:
             return int(core.hub.unix_time() * 1000)
 
         core.memory = MemoryHistory(Store(), EvictingQuota(1 << 28, 0), now_ms, bytes, AgeClock(now_ms, now_ms))
-        listener = Listener(address="tcp:0", protocols=("relay", "websocket", "mqtt"), name="test")
+        listener = config.listeners[0]
         listener_context = ListenerContext(
             listener, core.gate, core.flusher, core.hub.wheel, core.clock, config.limits, config.timing, config.slow
         )
@@ -199,6 +204,7 @@ class Side:
         self.waiting: list[Deferred[None]] = []
         self.runs: list[tuple[int, int]] = []
         self.observed: list[object] = []
+        self.publication_numbers = itertools.count(1)
 
     def connect(self, form: str, greeting: bytes) -> None:
         """Open another connection, and send its first message."""
@@ -209,6 +215,8 @@ class Side:
         self.transports.append(transport)
         if form == "browser":
             transport.feed(request_head(subprotocol=kinds.SUBPROTOCOL_JSON))
+        elif form == "wamp":
+            transport.feed(request_head("/ws", "wamp.2.json"))
         elif not form.endswith(("json", "mqtt")):
             transport.feed(request_head() if form == "ws" else kinds.PREFACE)
         transport.take()
@@ -327,10 +335,14 @@ class Client:
             step: The size of the reads of the node that forms runs. By default, it gets all frames in one read.
         """
         twins = self.twins
-        for frame in frames:
-            twins.singly.transports[self.number].feed(frame)
         run_count = len(twins.together.runs)
-        twins.together.transports[self.number].feed(b"".join(frames), step)
+        for side in twins.each_side():
+            transport = side.transports[self.number]
+            if side.forms_runs:
+                transport.feed(b"".join(frames), step)
+            else:
+                for frame in frames:
+                    transport.feed(frame)
         twins.agree()
         return [length for _, length in twins.together.runs[run_count:]]
 
@@ -340,7 +352,7 @@ class Client:
 
     def pause(self, is_paused: bool = True) -> None:
         """Stop reading, so that the nodes must hold this client's frames, or read on."""
-        for side in self.twins.sides:
+        for side in self.twins.each_side():
             outbox = side.transports[self.number].producer
             if outbox is not None:
                 outbox.pauseProducing() if is_paused else outbox.resumeProducing()
@@ -391,6 +403,25 @@ class Device(Client):
             self.got.append(mqtt.decode_server_packet(first, Reader(reader.read_bytes(reader.length())), self.level))
 
 
+class WampClient(Client):
+    """A WAMP client of both nodes. Unlike the others, it cannot be sent every body."""
+
+    def __init__(self, twins: Twins, user: str) -> None:
+        super().__init__(twins, "wamp")
+        self.connect(self._frame(wamp.HELLO, "default", {"roles": WAMP_ROLES, "authid": user}))
+        self.take()
+
+    def say(self, *message: object) -> None:
+        """Send one message."""
+        self.write(self._frame(*message))
+
+    def _frame(self, *message: object) -> bytes:
+        return websocket.client_frame(websocket.TEXT, msgspec.json.encode(message), MASK)
+
+    def hear(self, data: bytes) -> None:
+        self.got += [payload for opcode, payload in frames_of(data) if opcode == websocket.TEXT]
+
+
 class Guest:
     """A client of another node in both clusters. ``got`` has the messages that it has received."""
 
@@ -402,7 +433,7 @@ class Guest:
 
     def send(self, *messages: Message) -> None:
         """Send the messages in both clusters, and compare those."""
-        for client in self.connections:
+        for _, client in zip(self.twins.each_side(), self.connections, strict=True):
             for message in messages:
                 client.connection.receive(decode_frame(encode_frame(message)))  # The core may change its copy.
         self.twins.agree()
@@ -416,18 +447,25 @@ class Guest:
 class Twins:
     """The two nodes, ``singly`` and ``together``. With several ``nodes``, each of them has a cluster of its own."""
 
-    def __init__(self, config: Config | None = None, nodes: int = 1) -> None:
+    def __init__(self, config: Config | None = None, nodes: int = 1, mqtt_options: Mqtt | None = None) -> None:
         config = config or Config()
-        self.config = msgspec.structs.replace(config, channels=(*RULES, *config.channels))
+        listener = Listener(address="tcp:0", protocols=PROTOCOLS, name="test", mqtt=mqtt_options or Mqtt())
+        self.config = msgspec.structs.replace(config, channels=(*RULES, *config.channels), listeners=(listener,))
         self.singly = Side(self.config, forms_runs=False, nodes=nodes)
         self.together = Side(self.config, forms_runs=True, nodes=nodes)
         self.sides = [self.singly, self.together]
         self.clients: list[Client] = []
         self.guests: list[Guest] = []
 
+    def each_side(self) -> Iterator[Side]:
+        """Yield each node, after switching to its own source of WAMP's publication IDs, which the process shares."""
+        for side in self.sides:
+            PUBLICATIONS._count = side.publication_numbers
+            yield side
+
     def both(self, change: Callable[[Side], object]) -> None:
         """Apply ``change`` to each node, and compare them."""
-        for side in self.sides:
+        for side in self.each_side():
             change(side)
         self.agree()
 
@@ -450,7 +488,7 @@ class Twins:
 
     def agree(self) -> None:
         """End the reactor iteration and compare the nodes. Raise ``AssertionError`` at the first difference."""
-        for side in self.sides:
+        for side in self.each_side():
             side.settle()
         for client in self.clients:
             singly, together = (side.transports[client.number].take() for side in self.sides)

@@ -7,21 +7,23 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 from relay import errors
-from relay.config import ChannelHistory, ChannelRule, Config, Limits, PushRule, Slow
+from relay.config import ChannelHistory, ChannelRule, Config, Limits, Mqtt, PushRule, Slow
 from relay.config.auth import Permit
 from relay.config.history import HistoryLimits
 from relay.config.user_budget import UserBudget
 from relay.core.channels.histories import DELIVERIES_PER_BATCH
 from relay.core.run_policy import SINGLE_DELIVERIES_MAX, SLOW_RUN_MESSAGES_MAX
+from relay.dialects.wamp import codes as wamp
 from relay.test.support.fakes_history import FakeHistory
 from relay.test.support.fixtures.mqtt import V3, V5, publish
 from relay.test.support.fixtures.twins import PUBLISH, PUSH, SAFE, TwinsCase, replies_to, request_with
-from relay.test.support.models.twins import Device, Guest, Marker, Side
+from relay.test.support.models.twins import Device, Guest, Marker, Side, WampClient
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.runs import RUN_BYTES_MAX, RUN_MESSAGES_MAX
 
 SINGLY = [1, 1, 1]
+ONE_IS_NO_JSON = (b"1", b"[", b"3")
 
 
 class PolicyCase(TwinsCase):
@@ -150,6 +152,12 @@ class PublicationTests(PolicyCase):
     def test_many_such_receivers_shorten_them_further(self):
         self.add_subscribers(SINGLE_DELIVERIES_MAX // 4, "room")
         self.assertEqual(self.ann.send(*[PUBLISH] * 8), [4, 4])
+
+    def test_body_that_no_subscriber_can_take_fails_alone(self):
+        WampClient(self.twins, "eve").say(wamp.SUBSCRIBE, 1, {}, "hall")
+        messages = [Message(kinds.PUBLISH, "hall", body, kinds.JSON, seq=1) for body in ONE_IS_NO_JSON]
+        self.assertEqual(self.ann.send(*messages), [3])
+        self.assertEqual([answer.kind for answer in self.ann.take()], [kinds.REPLY, kinds.ERROR, kinds.REPLY])
 
     def test_subscriber_overflows_during_a_run(self):
         self.configure(slow=Slow(queue_bytes_max=100))
@@ -310,10 +318,10 @@ class CallTests(PolicyCase):
             provider.send(request_with(kinds.REGISTER, "many", policy="round_robin"))
         self.assertEqual(self.ann.send(*self.calls(3, "many")), SINGLY)
 
-    def test_provider_that_takes_no_runs(self):
-        self.configure(slow=Slow(queue_bytes_max=100))
-        self.bob.pause()
-        self.assertEqual(self.ann.send(*self.calls(3, body=b"1" * 60)), SINGLY)
+    def test_provider_of_another_protocol(self):
+        WampClient(self.twins, "eve").say(wamp.REGISTER, 1, {}, "far")
+        calls = [call for body in ONE_IS_NO_JSON for call in self.calls(1, "far", body)]
+        self.assertEqual(self.ann.send(*calls), SINGLY)
 
     def test_limit_of_bytes(self):
         self.configure(limits=Limits(pending_bytes_max=1000))
@@ -369,11 +377,12 @@ class ReplyTests(PolicyCase):
         Guest(self.twins, 2, "eve").send(*self.calls(3))
         self.assertEqual(self.bob.send(*replies_to(self.bob)), SINGLY)
 
-    def test_caller_that_takes_no_runs(self):
-        self.configure(slow=Slow(queue_bytes_max=20))
-        self.ann.send(*self.calls(3))
-        self.ann.pause()
-        self.assertEqual(self.bob.send(*replies_to(self.bob)), SINGLY)
+    def test_caller_of_another_protocol(self):
+        caller = WampClient(self.twins, "eve")
+        for request in (1, 2, 3):
+            caller.say(wamp.CALL, request, {}, "add")
+        replies = [replace(reply, body=body) for reply, body in zip(replies_to(self.bob), ONE_IS_NO_JSON, strict=True)]
+        self.assertEqual(self.bob.send(*replies), SINGLY)
 
 
 class DecoderCase(PolicyCase):
@@ -438,9 +447,11 @@ class JsonDecoderTests(BinaryDecoderTests):
         frame = b'{"kind":"publish","x":{"a":1,"seq":%d,"b":1},"seq":5,"name":"room","body":1}'
         self.assertEqual(self.write(frame % 5, frame % 6), [1, 1])
 
-    def test_seq_as_the_first_key(self):
-        frame = b'{"seq":%d,"kind":"publish","name":"room","body":1}'
-        self.assertEqual(self.write(frame % 5, frame % 6), [1, 1])
+    def test_seq_in_another_spelling(self):
+        frame = b'{"kind":"publish","seq": 5,"name":"room","body":1}'
+        for malformed in (frame.replace(b'kind"', b"kind6"), b"1}"):
+            self.connect_clients(self.form)
+            self.assertEqual(self.write(frame, malformed), [1])
 
     def test_body_is_not_the_last_key(self):
         frame = b'{"kind":"publish","body":1,"name":"room","x":%d}'
@@ -473,7 +484,7 @@ class MqttDecoderTests(PolicyCase):
 
     def test_malformed_packet_closes_the_connection(self):
         for level, qos, packet in (
-            (V3, 0, b"\x30\x86\x00\0\4room"),
+            (V3, 0, b"\x30\x87\x00\0\4roomx"),
             (V3, 0, b"\x30\x05\0\4room"),
             (V3, 0, b"\x30\x01\0"),
             (V3, 1, b"\x32\x09\0\4room\0\0x"),
@@ -486,16 +497,26 @@ class MqttDecoderTests(PolicyCase):
             self.write(level, good, good, packet, good)
             self.assertEqual((len(self.bob.take()), self.device.is_closed), (2, True), packet)
 
+    def test_limit_of_the_payload(self):
+        self.connect_clients(mqtt_options=Mqtt(payload_bytes_max=100))
+        small, large = publish("room", b"x"), publish("room", b"x" * 200)
+        self.assertEqual(Device(self.twins).write(small, small, large), [2])
+
+    def test_listener_that_does_not_guess_codecs(self):
+        self.connect_clients(mqtt_options=Mqtt(guess_payload=False))
+        self.assertEqual(Device(self.twins).write(*[publish("room", b"\xff")] * 3), SINGLY)
+
     def test_incomplete_packet_waits_for_its_rest(self):
         packet = publish("room", b"x" * 200)
         for cut in (1, 2, 3, 100):
             self.assertEqual(self.write(V3, packet, packet, packet[:cut]), [2])
             self.assertEqual(self.device.write(packet[cut:]), [1])
 
-    def test_rest_of_a_run_is_dropped_when_a_refusal_closes_the_connection(self):
-        self.configure(history=HistoryLimits(waiting_bytes_max=1))
-        device = Device(self.twins, V3)
-        device.write(*(publish("safe", b"x", 1, number) for number in (1, 2, 3)))
+    def test_rest_of_a_divided_run_is_dropped_after_a_refusal(self):
+        """MQTT 3 can refuse a packet that will never fit only by closing the connection."""
+        self.configure(user_budget=UserBudget(bytes_per_hour_max=100))
+        device = Device(self.twins, V3, user="eve")
+        self.assertEqual(device.write(*(publish("safe", b"x" * 500, 1, number) for number in (1, 2, 3))), [1])
         self.assertTrue(device.is_closed)
 
     def test_run_that_is_denied(self):

@@ -19,9 +19,10 @@ from relay.config import Config
 from relay.config.auth import Permit
 from relay.config.user_budget import UserBudget
 from relay.dialects.mqtt import codec
+from relay.dialects.wamp import codes as wamp
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.twins import replies_to, request_with
-from relay.test.support.models.twins import ANYTHING, Client, Device, Guest, Marker, Side, Twins
+from relay.test.support.models.twins import ANYTHING, Client, Device, Guest, Marker, Side, Twins, WampClient
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -152,6 +153,12 @@ class World:
             device.subscribe({"**": "#", "$group.g.room": "$share/g/room"}.get(pattern, pattern), 1)
             return device
 
+        if member.form == "wamp":
+            session = WampClient(self.twins, member.user)
+            session.say(wamp.SUBSCRIBE, 1, {}, "safe" if pattern == "safe" else "room")
+            session.say(wamp.REGISTER, 2, {}, "add")
+            return session
+
         client = self.twins.client(member.form, member.user, member.is_resumable, was)
         client.send(request_with(kinds.SUBSCRIBE, pattern, **options))
         if member.registration is not None:
@@ -201,6 +208,11 @@ class World:
         if isinstance(client, Device):
             self._send_packets(client, header.name if header.kind == kinds.PUBLISH else "room", burst)
             return
+        if isinstance(client, WampClient):
+            for _ in range(3):
+                self.seq += 1
+                client.say(wamp.CALL, self.seq, {}, "add")
+            return
         body, body_codec = burst.body
         messages = []
         for index in range(burst.count):
@@ -217,7 +229,7 @@ class World:
             if isinstance(client, Device):
                 packet_ids = [packet.id for packet in client.take() if getattr(packet, "qos", 0)]
                 client.write(*(mqtt.ack(mqtt.PUBACK, packet_id) for packet_id in packet_ids))
-            else:
+            elif not isinstance(client, WampClient):
                 self._send(client, replies_to(client), burst)
         if self.guest is not None:
             self.guest.send(*replies_to(self.guest))
@@ -229,7 +241,7 @@ class World:
 
     def acknowledge(self, number: int, missing: int) -> None:
         client = self._client(number)
-        if not isinstance(client, Device):
+        if not isinstance(client, Device | WampClient):
             client.send(Message(kinds.PONG, fields={kinds.RECEIVED: max(0, client.received - missing)}))
 
     def pause(self, number: int, is_paused: bool) -> None:
@@ -323,7 +335,7 @@ SUBSCRIPTIONS = st.sampled_from(
 )
 MEMBERS = st.builds(
     Member,
-    form=st.sampled_from((*RUN_FORMS, *RUN_FORMS, "joined", "json", *MQTT_LEVELS)),
+    form=st.sampled_from((*RUN_FORMS, *RUN_FORMS, "joined", "json", "wamp", *MQTT_LEVELS)),
     user=st.sampled_from(USERS),
     subscription=SUBSCRIPTIONS,
     registration=mostly({}, {"concurrency": 3}, {"policy": "round_robin"}, {"policy": "round_robin"}),
