@@ -108,7 +108,7 @@ def _read_run(path: Path) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot read {path}: {error}; give a file that --json has written") from None
     if not run.get("is_for_manual"):
-        raise ConfigError(f"{path} does not compare the compiled relay with its peers; leave it out")
+        raise ConfigError(f"{path} does not compare relay, compiled, with its peers; leave it out")
     return run
 
 
