@@ -9,7 +9,7 @@ from relay.config import Config, PushRule, Slow
 from relay.config.auth import EVERYTHING
 from relay.core.budgets import backlogs
 from relay.core.rpc import procedures, remote_calls
-from relay.core.sessions.send_buffer import LIMIT_EXEMPT, BufferedPeer, SendBuffer
+from relay.core.sessions.send_buffer import LIMIT_EXEMPT, SendBuffer
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.core import FakePeer
@@ -21,7 +21,7 @@ FLOOD_COUNT = 40
 CONFIG = with_budget(Config(pushes=(PushRule(pattern="away", inbox="away"),)))
 
 
-class SlowPeer(FakePeer, BufferedPeer):
+class SlowPeer(FakePeer):
     """A peer whose frames wait in a real outbox."""
 
     def __init__(self, flusher):
