@@ -80,6 +80,10 @@ class Own:
     def large(self, body: bytes) -> bytes:
         return body * 1000
 
+    def slow(self, body: bytes) -> bytes:
+        self._side.core.clock.rightNow += 1
+        return body
+
     def upper(self, text: str) -> str:
         return text.upper()
 
@@ -197,9 +201,9 @@ class Side:
         )
         listener_context.websockets = WebSocketAcceptor(listener_context)
         self.factory = ProtocolDetectorFactory(listener_context)
-        application = Application(core.node, Handlers(running_max=20), core.clock, core.hub.metrics)
-        application.add(Own(self))
-        core.hub.add_local_providers(application.providers())
+        self.application = Application(core.node, Handlers(running_max=20), core.clock, core.hub.metrics)
+        self.application.add(Own(self))
+        core.hub.add_local_providers(self.application.providers())
         self.transports: list[WireTransport] = []
         self.waiting: list[Deferred[None]] = []
         self.runs: list[tuple[int, int]] = []

@@ -95,6 +95,17 @@ class DeliveryTests(TwinsCase):
         self.assertEqual([packet.id for packet in receiver.take()], [1, 0xFFFF, 2])
 
 
+class HandlerTests(TwinsCase):
+    def test_slow_handler_is_answered_and_reported(self):
+        self.ann.send(*self.calls(1, "own.slow"))
+        self.assertEqual([reply.body for reply in self.ann.take()], [b"1"])
+        self.assertEqual(self.twins.together.application._timer.slow_calls, 1)
+
+    def test_frames_after_a_handler_has_ended_its_caller_are_dropped(self):
+        self.twins.client("ws", "doomed").send(*self.calls(1, "own.closes"), PUSH, PUSH)
+        self.assertEqual(self.bob.take(), [])
+
+
 class LinkTests(MessageTestCase):
     def test_bug_loses_one_message_but_not_the_link(self):
         cluster = self.cluster(2)
