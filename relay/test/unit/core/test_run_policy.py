@@ -5,6 +5,7 @@ A client's ``send`` fails if the frames give other results together than singly,
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
+from zope.interface import alsoProvides
 
 from relay import errors
 from relay.config import ChannelHistory, ChannelRule, Config, Limits, Mqtt, PushRule, Slow
@@ -14,6 +15,7 @@ from relay.config.user_budget import UserBudget
 from relay.core.channels.histories import DELIVERIES_PER_BATCH
 from relay.core.run_policy import SINGLE_DELIVERIES_MAX, SLOW_RUN_MESSAGES_MAX
 from relay.dialects.wamp import codes as wamp
+from relay.interfaces import ISharedHistory
 from relay.test.support.fakes_history import FakeHistory
 from relay.test.support.fixtures.mqtt import V3, V5, publish
 from relay.test.support.fixtures.twins import PUBLISH, PUSH, SAFE, TwinsCase, replies_to, request_with
@@ -193,6 +195,18 @@ class StoredPublicationTests(PolicyCase):
         self.ann.take()
         self.assertEqual(self.publish_three(), [3])
         self.assertEqual([(reply.seq, reply.get(kinds.OFFSET)) for reply in self.ann.take()], [(7, 2), (8, 3), (9, 4)])
+
+    def test_history_that_a_cluster_shares(self):
+        """Subscribers are counted, but left to the store to notify. A shared subscription is served from here."""
+        super().connect_clients(nodes=2)
+        self.twins.both(lambda side: alsoProvides(side.core.durable, ISharedHistory))
+        self.bob.send(request_with(kinds.SUBSCRIBE, "safe"), request_with(kinds.SUBSCRIBE, "$group.workers.safe"))
+        self.open_store("safe")
+        self.ann.take()
+        self.bob.take()
+        self.assertEqual(self.publish_three(), [3])
+        self.assertEqual([reply.get(kinds.REACHED) for reply in self.ann.take()], [2] * 3)
+        self.assertEqual([event.body for event in self.bob.take()], [b"0", b"1", b"2"])
 
     def test_store_that_is_not_open_yet(self):
         self.configure(channels=(ChannelRule(pattern="new", history=ChannelHistory(kind="durable")),))
