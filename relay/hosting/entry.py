@@ -15,11 +15,12 @@ from twisted.python.failure import Failure
 
 from relay.errors import RelayError
 from relay.hosting.asyncio_choice import is_asyncio_misuse
+from relay.hosting.asyncio_tasks import can_start_eagerly, create_task
 from relay.hosting.awaiting import call_and_wait, wait_for
 from relay.hosting.contexts import CURRENT_TRACE, CURRENT_WORK
 from relay.hosting.error_log import ErrorKind
 from relay.hosting.error_records import without_forwarding
-from relay.hosting.invocation import Invocation, current_invocation
+from relay.hosting.invocation import Invocation, Steps, TaskCoroutine, current_invocation, outcome_of
 from relay.hosting.sentry_scopes import copy_with_own_scopes
 
 if TYPE_CHECKING:
@@ -128,8 +129,8 @@ class Entry:
     ) -> Any:
         """Call ``function``, and return its result, or an ``Invocation`` if it has to wait.
 
-        An exception propagates after it has been reported. A coroutine starts at once on Twisted, and in the loop's
-        next iteration as a task.
+        An exception propagates after it has been reported. A coroutine starts at once, unless it is a task that the
+        application's own task factory creates.
 
         Args:
             context: The context to run in, if it is not to be a new one.
@@ -175,9 +176,7 @@ class Entry:
         """
         coroutine = awaitable if isinstance(awaitable, CoroutineType) else wait_for(awaitable)
         if self.loop is not None and (coroutine is awaitable or isinstance(awaitable, asyncio.Future)):
-            invocation = self._invocation_in(context, secrets)
-            invocation.start_task(self.loop, coroutine, context)
-            return invocation
+            return self._begin_task(self.loop, coroutine, context, secrets)
 
         try:
             awaited = context.run(coroutine.send, None)
@@ -197,6 +196,22 @@ class Entry:
         if type(result) is not Invocation and type(result) is not plain_class and hasattr(result, "__await__"):
             return self.begin(result, context)
         return result
+
+    def _begin_task(
+        self, loop: asyncio.AbstractEventLoop, coroutine: Steps, context: Context, secrets: tuple[str, ...]
+    ) -> Any:
+        steps = TaskCoroutine(coroutine)
+        if not can_start_eagerly(loop):
+            self._invocation_in(context)  # The task's copy of the context must have it.
+        task = create_task(loop, steps, self.label, context)
+        if not task.done():
+            invocation = self._invocation_in(context, secrets)
+            invocation.continue_in_task(task, steps, context)
+            return invocation
+        outcome = outcome_of(task)
+        if isinstance(outcome, Failure):
+            outcome.raiseException()
+        return outcome
 
     def _invocation_in(self, context: Context, secrets: tuple[str, ...] = ()) -> Invocation:
         invocation = context.run(current_invocation)

@@ -7,13 +7,14 @@ import inspect
 import math
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
+from functools import partial
 from types import coroutine as generator_coroutine
 from typing import TYPE_CHECKING, Any, Final, final
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.python.failure import Failure
 
-from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, can_start_eagerly, create_task, running_task
+from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, running_task
 from relay.hosting.contexts import CURRENT_WORK
 from relay.util.coroutines import CANCELLATIONS, drop_driving_frames
 
@@ -56,7 +57,6 @@ class Invocation(Deferred[Any]):
         self.was_cancelled = False
         self.cancelled_at = math.inf
         self._cancel_code: Callable[[], object] | None = None  # None unless the code is waiting.
-        self._task: asyncio.Task[Any] | None = None  # The loop refers to a task only weakly.
         self._interruption: BaseException | None = None
         self._end_waiters: list[Deferred[None]] = []
 
@@ -103,15 +103,12 @@ class Invocation(Deferred[Any]):
         self._cancel_code = running.cancel
         running.addBoth(self._finish)
 
-    def start_task(self, loop: asyncio.AbstractEventLoop, coroutine: Steps, context: Context) -> None:
-        """Run a coroutine as an asyncio task, from the loop's next iteration on, in a copy of ``context``."""
-        self._begin_waiting(coroutine, context)
-        self._cancel_code = self._cancel_task
-        if can_start_eagerly(loop):
-            # An ordinary task would start at the same time, but would take another iteration to report its result.
-            loop.call_soon(self._create_task, loop, coroutine, context.copy())
-        else:
-            self._create_task(loop, coroutine, context)
+    def continue_in_task(self, task: asyncio.Task[Any], steps: TaskCoroutine, context: Context) -> None:
+        """Follow a task that did not finish when it was created."""
+        steps.invocation = self
+        self._begin_waiting(steps.code, context)
+        self._cancel_code = partial(_cancel_once_started, task, steps.code)  # The loop refers to a task only weakly.
+        task.add_done_callback(self._task_done)
 
     async def continue_inline(self, coroutine: Steps, awaited: object, context: Context) -> None:
         """Run the rest of a coroutine as a part of the one that awaits this, and discard its outcome."""
@@ -186,35 +183,11 @@ class Invocation(Deferred[Any]):
         self._interruption = None
         return interruption
 
-    def _create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Steps, context: Context) -> None:
-        task = create_task(loop, _TaskCoroutine(coroutine, self), self.entry.label, context)
-        if task.done():
-            self._task_done(task)
-        else:
-            self._task = task
-            task.add_done_callback(self._task_done)
-
-    def _cancel_task(self) -> None:
-        """Cancel the task, but let it reach its first ``await``, as a coroutine that Twisted runs always does."""
-        coroutine: Any = self.code
-        if coroutine is None:
-            return  # It has ended without waiting.
-        if self._task is not None and inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED:
-            self._task.cancel()
-        else:
-            assert self.entry.loop is not None
-            self.entry.loop.call_soon(self._cancel_task)
-
     def _task_done(self, task: asyncio.Task[Any]) -> None:
-        if task.cancelled():
-            self._finish(Failure(CancelledError()))
-        elif task.exception() is not None:
-            self._finish(Failure(task.exception()))
-        else:
-            self._finish(task.result())
+        self._finish(outcome_of(task))
 
     def _finish(self, outcome: object) -> None:
-        self._cancel_code = self._task = self.code = self.generator = self._interruption = None
+        self._cancel_code = self.code = self.generator = self._interruption = None
         # The original refers to this object, and a node rarely collects cycles.
         self.context = self.context.copy()
         self.context.run(CURRENT_WORK.set, self.entry)
@@ -249,41 +222,60 @@ class Invocation(Deferred[Any]):
                 self._end_waiters.pop(0).callback(None)
 
 
-class _TaskCoroutine(DeferredAwareCoroutine[Any]):
-    """The coroutine of an invocation's task. It times each step, and returns the code's result or ``Failure``."""
+class TaskCoroutine(DeferredAwareCoroutine[Any]):
+    """The coroutine of an invocation's task. It times each step, and returns the code's result or ``Failure``.
 
-    __slots__ = ("_invocation",)
+    Attributes:
+        invocation: None while the task is being created. Its creator times the step that it takes meanwhile.
+    """
 
-    def __init__(self, coroutine: Steps, invocation: Invocation) -> None:
+    __slots__ = ("invocation",)
+
+    def __init__(self, coroutine: Steps) -> None:
         self._coroutine = coroutine
         self._waiter = None
-        self._invocation = invocation
+        self.invocation: Invocation | None = None
+
+    @property
+    def code(self) -> Steps:
+        """The application's coroutine."""
+        return self._coroutine
 
     def send(self, value: Any, error: BaseException | None = None) -> Any:
         """Run the code until it next suspends. If there is an ``error``, raise that in it."""
-        invocation = self._invocation
-        timer = invocation.entry.timer
+        invocation = self.invocation
+        timer = None if invocation is None else invocation.entry.timer
         resumed_at = 0.0 if timer is None else timer.fast_clock()
         self._waiter = None
         try:
             awaited = self._coroutine.send(value) if error is None else self._coroutine.throw(error)
         except BaseException as ending:
-            invocation.context = copy_context()
+            if invocation is not None:
+                invocation.context = copy_context()
             error = None  # Its traceback refers to this frame.
             if isinstance(ending, _TASK_ENDINGS):
                 raise
             # Some exceptions would stop the event loop if they left the task. This one is reported when it is done.
             raise StopIteration(Failure()) from None
         finally:
-            if timer is not None:
+            if invocation is not None and timer is not None:
                 timer.record_duration(invocation.entry.label, timer.fast_clock() - resumed_at)
         return self._adapt(awaited)
 
     def _raise_inside(self, error: Any, *details: Any) -> Any:
+        assert self.invocation is not None
         try:
-            return self.send(None, self._invocation._take_interruption() or error)
+            return self.send(None, self.invocation._take_interruption() or error)
         finally:
             del error  # Its traceback refers to this frame.
+
+
+def outcome_of(task: asyncio.Task[Any]) -> Any:
+    """Return the result or the ``Failure`` of a finished task that has run a ``TaskCoroutine``."""
+    if task.cancelled():
+        return Failure(CancelledError())
+    error = task.exception()
+    return task.result() if error is None else Failure(error)
 
 
 def current_invocation() -> Invocation | None:
@@ -312,3 +304,11 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
 
 def discard_reported(failure: Failure) -> None:
     """Discard the failure of an invocation whose result is unused. Its entry has reported it, if it was unexpected."""
+
+
+def _cancel_once_started(task: asyncio.Task[Any], coroutine: Steps) -> None:
+    """Cancel ``task``, but let it reach its first ``await``, as a coroutine that Twisted runs always does."""
+    if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+        task.get_loop().call_soon(task.cancel)
+    else:
+        task.cancel()

@@ -7,7 +7,7 @@ import threading
 import weakref
 from contextvars import ContextVar, copy_context
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.internet.threads import deferToThreadPool
 from twisted.python.threadpool import ThreadPool
 from twisted.trial.unittest import SynchronousTestCase
@@ -121,12 +121,26 @@ class WrappedCancellationTests(CancellationTests):
 
 
 class TaskTests(InvocationCase):
-    def test_task_that_never_waits_finishes_in_the_iteration_in_which_it_starts(self):
-        invocation = Entry(self.host, "shop", ErrorKind.TASK, "work", loop=self.clock.loop).start(lambda: "result")
-        invocation.addCallback(self.events.append)
+    def invoke_in_running_loop(self, function):
+        entry = Entry(self.host, "shop", ErrorKind.TASK, "work", loop=self.clock.loop)
+        self.clock.loop.call_soon(lambda: maybeDeferred(entry.invoke, function).addBoth(self.events.append))
         self.clock.loop.call_soon(self.events.append, "next callback")
         self.clock.advance(0)
-        self.assertEqual(self.events, ["result", "next callback"])
+
+    def test_task_that_never_waits_finishes_at_once(self):
+        async def name_task():
+            return asyncio.current_task().get_name()
+
+        self.invoke_in_running_loop(name_task)
+        self.assertEqual(self.events, ["shop.work", "next callback"])
+
+    def test_exception_before_the_first_await_is_reported_once(self):
+        async def fail():
+            raise ValueError("at once")
+
+        self.invoke_in_running_loop(fail)
+        self.assertIsInstance(self.events[0].value, ValueError)
+        self.assertEqual(len(list(self.host.errors)), 1)
 
 
 class ThreadTests(InvocationCase):
