@@ -60,7 +60,7 @@ class ReadApprovals:
         self._ask_over_http = ask_over_http
 
     def _selects_route(self, kind: int, name: str) -> bool:
-        """Leave every publication, push and call to the fast path. See ``relay.hooks``."""
+        """Return False, because no publication, push or call needs an approval. See ``relay.hooks``."""
         return False
 
     def before_message(self, session: Session, message: Message) -> Awaitable[Message | None] | None:

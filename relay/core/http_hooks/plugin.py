@@ -34,7 +34,7 @@ class HttpHooksPlugin:
         self._approvals = approvals
 
     def _selects_route(self, kind: int, name: str) -> bool:
-        """Return whether these publications, pushes or calls must stay off the fast path. See ``relay.hooks``."""
+        """Return whether a hook may want to see these publications, pushes or calls. See ``relay.hooks``."""
         return kind == kinds.PUBLISH and find_hook(self._hooks, "publish", name) is not None
 
     def before_message(self, session: Session, message: Message) -> Awaitable[Message | None] | None:

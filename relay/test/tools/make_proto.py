@@ -16,7 +16,10 @@ from relay.wire.protobuf import File, declaration, text
 
 PROTO = DOCS / "relay.proto"
 RECORD = DATA / "grpc1.json"
-"""The record of every method, field and enum value that clients may depend on, with its declaration."""
+"""The record of every method, field and enum value that clients may depend on, with its declaration.
+
+The declaration of one that a major release has removed is null, so that its number is never used again.
+"""
 
 
 def declared(file: File) -> Iterator[tuple[str, str]]:
@@ -46,7 +49,7 @@ def main() -> None:
     if wrong := broken(recorded, now):
         raise SystemExit("\n".join([*wrong, "give the field a new number instead"]))
     PROTO.write_text(text(file))
-    RECORD.write_text(json.dumps(now, indent=0, sort_keys=True) + "\n")
+    RECORD.write_text(json.dumps(recorded | now, indent=0, sort_keys=True) + "\n")
 
 
 if __name__ == "__main__":
