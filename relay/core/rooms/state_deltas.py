@@ -12,13 +12,16 @@ from relay.core.rooms.state_tables import SCALARS, Path, Table
 from relay.wire.rooms import State
 
 _CONTAINERS: Final = frozenset((dict, list, tuple, Table))
+DEPTH_MAX: Final = 1000
+"""Deeper states are refused, because compiled recursion would overflow the stack without raising an exception."""
 _pack: Final = msgspec.msgpack.Encoder().encode
 
 
-def values_differ(old: Any, new: Any) -> bool:
+def values_differ(old: Any, new: Any, depth: int = 0) -> bool:
     """Compare two JSON values like ``!=``, except that a boolean equals no number, at any depth."""
     if old is new:
         return False
+    _check_depth(depth)
     if type(old) is Table or type(new) is Table:
         gone: list[Path] = []
         return bool(compute_delta({"": old}, {"": new}, gone) or gone)
@@ -28,11 +31,12 @@ def values_differ(old: Any, new: Any) -> bool:
         return True
 
     # Tables are compared by identity, so the dictionaries may still have the same content.
-    return any(values_differ(old.get(key, UNSET), value) for key, value in new.items())
+    return any(values_differ(old.get(key, UNSET), value, depth + 1) for key, value in new.items())
 
 
 def compute_delta(old: dict[Any, Any], new: dict[Any, Any], gone: list[Path], path: Path = ()) -> State:
     """Return the delta from ``old`` to ``new``. Paths of deleted keys are added to ``gone``."""
+    _check_depth(len(path))
     delta = {}
     added = 0
     for key, value in new.items():
@@ -76,7 +80,12 @@ def _is_object(value: object) -> bool:
     return type(value) is dict or type(value) is Table
 
 
-def _booleans_differ(old: Any, new: Any) -> bool:
+def _check_depth(depth: int) -> None:
+    if depth > DEPTH_MAX:
+        raise RecursionError(f"the state has more than {DEPTH_MAX} levels")
+
+
+def _booleans_differ(old: Any, new: Any, depth: int = 0) -> bool:
     """Return whether one of two equal values has a boolean where the other has a number."""
     if old is new:
         return False
@@ -87,9 +96,10 @@ def _booleans_differ(old: Any, new: Any) -> bool:
             return False
     except OverflowError, TypeError, UnicodeEncodeError:
         pass  # MessagePack cannot hold one of the items, such as a very large integer.
+    _check_depth(depth)
     old_items = map(old.get, new) if isinstance(new, dict) else old
     new_items = new.values() if isinstance(new, dict) else new
-    return any(map(_booleans_differ, old_items, new_items, strict=False))
+    return any(_booleans_differ(one, other, depth + 1) for one, other in zip(old_items, new_items, strict=False))
 
 
 def _compare_objects(old: Any, new: Any, gone: list[Path], path: Path) -> State | Table | None:

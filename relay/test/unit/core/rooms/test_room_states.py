@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.core.rooms.state_deltas import compute_delta, is_nested_within, values_differ
+from relay.core.rooms.state_deltas import DEPTH_MAX, compute_delta, is_nested_within, values_differ
 from relay.core.rooms.state_tables import Table, encode_state
 from relay.core.rooms.states import TABLE_ROWS_MIN, to_json_state
 from relay.wire.bodies import encode_custom
@@ -209,6 +209,19 @@ class FollowingCase(SynchronousTestCase):
 
 
 class DeltaTests(FollowingCase):
+    def test_very_deep_state_raises_instead_of_overflowing_the_stack(self):
+        def nest(value, wrap):
+            for _ in range(DEPTH_MAX + 10):
+                value = wrap(value)
+            return {"deep": value}
+
+        def in_object(value):
+            return {"key": value}
+
+        self.assertRaises(RecursionError, compute_delta, nest(1, in_object), nest(2, in_object), [])
+        self.assertRaises(RecursionError, values_differ, nest(1, in_object), nest(2, in_object))
+        self.assertRaises(RecursionError, values_differ, nest(1, lambda item: [item]), nest(True, lambda item: [item]))
+
     @given(st.dictionaries(NAMES, VALUES), st.lists(EDITS, min_size=3, max_size=8))
     def test_delta_from_any_earlier_copy_gives_the_current_state(self, state, edits):
         history = [({}, {})]
