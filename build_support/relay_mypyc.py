@@ -50,6 +50,8 @@ C_FLAGS = [
     "-fvisibility=hidden",
     # Calls of Python's own functions then take one jump instead of two.
     "-fno-plt",
+    # Most of the code calls the interpreter, and this saves a jump each time.
+    "-fno-plt",
     # Nobody can act on a warning about generated code, and mypyc would make it an error.
     "-w",
 ]
@@ -227,7 +229,8 @@ def _run_mypyc(directory: Path) -> list:
     c_files, _, runtime_files = mypyc.generate_c(sources, options, groups, files, compiler_options)
 
     generated = c_files, [(each.path, each.include_dirs, each.internal) for each in runtime_files]
-    return mypyc.mypycify(arguments, opt_level="2", debug_level="0", skip_cgen_input=generated, **settings)
+    # Level 2 would make the build half as long again, and the code no more than 3% faster.
+    return mypyc.mypycify(arguments, opt_level="1", debug_level="0", skip_cgen_input=generated, **settings)
 
 
 def _compiler_command() -> list[str]:
