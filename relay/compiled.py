@@ -24,6 +24,7 @@ MODULES: Final = (
     # Connections.
     "relay.protocols.connection_turn",
     "relay.protocols.dialect_output",
+    "relay.protocols.encoding_guard",
     "relay.protocols.input_runs",
     "relay.protocols.peer",
     "relay.protocols.stream",
@@ -54,10 +55,17 @@ MODULES: Final = (
     "relay.util.token_bucket",
     # MQTT.
     "relay.dialects.inflight",
+    "relay.dialects.mqtt.calls",
+    "relay.dialects.mqtt.codec",
     "relay.dialects.mqtt.framing",
     "relay.dialects.mqtt.inbound",
     "relay.dialects.mqtt.outbound",
+    "relay.dialects.mqtt.payload",
+    "relay.dialects.mqtt.plain_packets",
     "relay.dialects.mqtt.session_state",
+    "relay.dialects.mqtt.subscriptions",
+    "relay.dialects.payloads",
+    "relay.dialects.shared_encoding",
     # TLS.
     "relay.protocols.record_layer",
     # The states of game rooms.

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     FrameHandler = Callable[[Session, Message], None]
 
-log = Logger()
+log: Final = Logger(__name__)
 
 PAUSE_REASON: Final = "store"
 HISTORY: Final = "history"

@@ -22,6 +22,7 @@ from itertools import count
 from typing import Any, ClassVar, Final, Protocol, runtime_checkable
 
 from relay.config import Limits, Listener, Timing
+from relay.dialects.shared_encoding import SharedEncoding as SharedEncoding
 from relay.errors import RelayError, RemoteProtocolError, Unsupported
 from relay.wire import kinds
 from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST
@@ -164,46 +165,6 @@ class PersistentSessionState(SessionState, Protocol):
         """Give up on the session frames up to ``position``, and count them as received. Called after an overflow."""
 
 
-class SharedEncoding:
-    """An outgoing message, encoded once for all recipients that use the same encoding.
-
-    Subclasses add the bytes that are common to all recipients. ``__init__`` raises ``BadName`` or ``BadBody`` if the
-    message cannot be represented in the protocol; it then counts as delivered to none of them.
-
-    Attributes:
-        name: The event's channel, if many clients can receive exactly the same bytes for this event, and otherwise "".
-            The core looks this name up in each client's ``DialectProtocol.ready``.
-        frames: A cache of the results of ``frame``.
-        discard_count: The number of calls to ``discard``.
-    """
-
-    name = ""
-    discard_count = 0
-    _is_droppable = True
-    """Whether a slow client may miss the shared frame. If not, ``DialectProtocol.send`` serves such a client."""
-
-    def __init__(self, message: Message) -> None:
-        self.message = message
-        self.frames: dict[int, bytes] = {}
-
-    def frame(self, number: int) -> bytes:
-        """Return the event as a complete frame that can be sent unchanged to several clients.
-
-        A protocol may have several variants of the frame, such as one for each MQTT version, and ``number`` selects
-        one. Each client's ``DialectProtocol.ready`` maps the event's channel to the number of the variant that it
-        needs. An empty result means that those clients cannot share this event, and ``DialectProtocol.send`` gets it.
-        """
-        raise NotImplementedError
-
-    def discard(self) -> None:
-        """Report that ``DialectProtocol.send`` drops the message for one client, so that its sender is told so."""
-        self.discard_count += 1
-
-    def __len__(self) -> int:
-        """Return the approximate size on the wire, for metrics."""
-        return len(self.message.body)
-
-
 class OversizeHandler:
     """A mixin for a ``DialectProtocol`` whose connection can outlive some WebSocket messages that are too large."""
 
@@ -235,7 +196,7 @@ class BirthReporter:
 
 
 class RunReader:
-    """A mixin for a ``DialectProtocol`` whose ``receive`` is a generator, and whose messages can form runs."""
+    """A mixin for a ``DialectProtocol`` whose messages can form runs, if ``receive`` has returned a generator."""
 
     __slots__ = ()
 

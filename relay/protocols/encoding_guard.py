@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
+from typing import Final
 
 from twisted.logger import Logger
 
@@ -11,7 +12,7 @@ from relay.errors import BadBody, RelayError
 from relay.wire.contracts import Frame
 from relay.wire.message import Message
 
-log = Logger()
+log: Final = Logger(__name__)
 
 
 def guard_encoder(encode: Callable[[Message], Frame]) -> Callable[[Message], Frame]:

@@ -76,7 +76,8 @@ class DialectInput(Input):
 
     def __init__(self, dialect: object, messages: Iterable[Message]) -> None:
         super().__init__()
-        self._reader = dialect if isinstance(dialect, RunReader) else None
+        is_lazy = not isinstance(messages, tuple)
+        self._reader = dialect if is_lazy and isinstance(dialect, RunReader) else None
         self._messages: Iterator[Message] = iter(messages)
 
     def _is_wanted(self) -> bool:

@@ -2,11 +2,14 @@
 
 protocol       the state machine of one connection
 connect        CONNECT and CONNACK
+plain_packets  the plain PUBLISH and PUBACK, which are read in place
 inbound        publications from the client, and their acknowledgements
 publish_keys   idempotency keys, so that a resent QoS 2 message is stored once
 outbound       publications to the client, and its acknowledgements
 requests       SUBSCRIBE, UNSUBSCRIBE and token refresh
 subscriptions  matching topics against a client's subscriptions
+delivery_options
+               a subscription's options, and how several are combined
 calls          MQTT 5 request/response as procedure calls
 session_state  the state that survives a reconnect
 payload        conversion between publications and relay messages

@@ -239,7 +239,7 @@ def length(size: int) -> bytes:
     if size < 128:
         return SHORT[size]
     if size < 16_384:
-        return bytes((size & 0x7F | 0x80, size >> 7))
+        return ((size & 0x7F | 0x80) << 8 | size >> 7).to_bytes(2, "big")
     encoded = bytearray()
     while size > 127:
         encoded.append(size & 0x7F | 0x80)

@@ -129,34 +129,37 @@ class PacketFramer:
         self._offset = end
         return data[offset], start, end
 
-    def has_unread_data(self) -> bool:
-        """Return whether ``data`` continues after the current packet."""
-        return self._offset < len(self.data)
-
-    def peek(self, first_byte: int, bytes_max: int) -> tuple[int, int] | None:
-        """Return the offsets of the next packet's body, if it has this first byte and is complete, small and allowed.
+    def peek(self, bytes_max: int) -> tuple[int, int]:
+        """Return the offsets of the next packet's body if it is complete, small and allowed, and otherwise (0, 0).
 
         This consumes nothing and raises nothing. To consume the packet, pass its end to ``advance``.
         """
         data = self.data
         offset = self._offset
-        if offset + 3 > len(data) or data[offset] != first_byte:
-            return None
+        if offset + 3 > len(data) or self.refusal is not None:
+            return 0, 0
         size = data[offset + 1]
         start = offset + 2
         if size > 127:
             if not 0 < data[start] < 128:  # The length is malformed, or has more than two bytes.
-                return None
+                return 0, 0
             size = size & 127 | data[start] << 7
             start += 1
         end = start + size
         if end > len(data) or end - offset > bytes_max or size > self.payload_bytes_max:
-            return None
+            return 0, 0
         return start, end
 
+    def first_byte(self) -> int:
+        """Return the first byte of the packet that ``peek`` has found."""
+        return self.data[self._offset]
+
     def advance(self, end: int) -> None:
-        """Consume the packet that ``peek`` has returned."""
+        """Consume the packet that ``peek`` has found."""
         self._offset = end
+        if end == len(self.data):
+            self.data = b""  # An idle connection must not keep its last read.
+            self._offset = 0
 
     def _next_large(self, start: int, end: int, bytes_max: int, limit_name: str) -> tuple[int, int, int] | None:
         """Continue ``next`` for a packet that may exceed a limit. Its body lies between ``start`` and ``end``."""
@@ -186,7 +189,7 @@ class PacketFramer:
 
         self._buffer_partial_packet(end - len(data))
         if self.refusal is not None:
-            # The header waits in ``pieces``, which also keeps the fast paths from reading the payload as packets.
+            # The header waits in ``pieces``, so that ``feed`` does not take the payload for packets.
             self.pieces = [codec.packet(first_byte, data[start:header_end])]
         return None
 

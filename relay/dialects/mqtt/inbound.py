@@ -47,7 +47,6 @@ from relay.dialects.mqtt.codes import (
     MqttLimitError,
     MqttProtocolError,
 )
-from relay.dialects.mqtt.framing import PacketFramer
 from relay.dialects.mqtt.packets import PUBACK, PUBCOMP, PUBLISH, PUBREC, V5, Publish
 from relay.dialects.mqtt.payload import codec_of, fields_of
 from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, name_of
@@ -55,21 +54,14 @@ from relay.errors import APPLICATION_CODE_MIN, BadName, Denied, RateExceeded, Re
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import NAME_BYTES_MAX
-from relay.wire.runs import Run
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
     from relay.dialects.base import DialectOutput, ListenerSettings
     from relay.dialects.mqtt.session_state import MqttSessionState
 
-PUBLISH_QOS_1: Final = PUBLISH | 0x02
 QUICK_LEVELS: Final = 10
 """The maximum number of levels in a cached topic. A topic with more levels is validated on every publication."""
-MAYBE_JSON: Final = (b"", b"{", b"[")
-"""The values of ``payload[:1]`` for which the fast path cannot assume the text codec.
-
-Such a payload is empty or may be JSON, so ``codec_of`` chooses its codec.
-"""
 CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
 """A cache that maps recently published topics to their channel names."""
 _BIRTH_TOPICS: Final[Counter[bytes]] = Counter()
@@ -178,7 +170,7 @@ class InboundPublishes:
     def convert_simple_publish(
         self, first_byte: int, data: bytes, start: int, end: int, like: Message | None = None
     ) -> Message | None:
-        """Convert a PUBLISH on the fast path.
+        """Convert a plain PUBLISH without decoding it into a packet.
 
         This handles only packets with QoS 0 or 1, a cached or plain topic and no properties.
 
@@ -206,41 +198,24 @@ class InboundPublishes:
         packet_id = 0
         flags = kinds.UNRELIABLE
         if first_byte != PUBLISH:
-            packet_id = int.from_bytes(data[offset : offset + 2])
+            if offset + 2 > end:
+                return None
+            packet_id = data[offset] << 8 | data[offset + 1]
+            if not packet_id:
+                return None
             flags = 0
             offset += 2
-            if not packet_id or offset > end:
-                return None
         if self.level == V5:
             if offset == end or data[offset]:
                 return None
             offset += 1
 
         payload = data[offset:end]
-        codec = kinds.TEXT
-        if not payload.isascii() or payload[:1] in MAYBE_JSON or 0 in payload:
-            codec = codec_of(payload, wire.NONE)
+        codec = codec_of(payload, wire.NONE)
         if like is not None and codec != like.codec:
             return None
         seq = self._add_pending(1, packet_id) if packet_id else 0
         return Message(kinds.PUBLISH, name, payload, codec, flags, seq)
-
-    def extend_run(self, run: Run, framer: PacketFramer, bytes_max: int) -> None:
-        """Append the framer's next packets to a run of publications, for as long as they have the same header."""
-        first = run.first
-        if not framer.has_unread_data() or first.fields is not None or first.flags & ~kinds.UNRELIABLE:
-            return
-        first_byte = PUBLISH if first.flags else PUBLISH_QOS_1
-        while not run.is_full():
-            bounds = framer.peek(first_byte, bytes_max)
-            if bounds is None:
-                return
-            start, end = bounds
-            message = self.convert_simple_publish(first_byte, framer.data, start, end, like=first)
-            if message is None:
-                return
-            framer.advance(end)
-            run.append(message.body, message.seq)
 
     def publish(self, packet: Publish, refusal: RelayError | None = None) -> Message | None:
         """Convert a PUBLISH to a message for the core, or None if there is nothing to forward.
@@ -337,7 +312,8 @@ class InboundPublishes:
                 seq, code, reply.body.decode(errors="replace") if reply.codec == kinds.TEXT else ""
             )
         else:
-            self._acknowledge_in_order(seq, codes.NO_SUBSCRIBERS if reply.get(kinds.REACHED, 1) == 0 else SUCCESS)
+            is_unheard = self.level == V5 and reply.get(kinds.REACHED) == 0
+            self._acknowledge_in_order(seq, codes.NO_SUBSCRIBERS if is_unheard else SUCCESS)
         return True
 
     def close_at_limit(self, error: MqttLimitError) -> None:
@@ -443,7 +419,7 @@ class InboundPublishes:
                 self._warn_of_drop(code, text)
             code = SUCCESS  # MQTT 3.1.1 has no rejections.
         ack = _encode_ack(PUBACK if qos == 1 else PUBREC, packet_id, code, text if self._sends_reasons else "")
-        if next(iter(self._unacknowledged)) != seq:
+        if len(self._unacknowledged) > 1 and next(iter(self._unacknowledged)) != seq:
             self._unacknowledged[seq] = (qos, packet_id, ack)
             return
 
@@ -473,7 +449,7 @@ def _is_denial(error: Message) -> bool:
 
 def _encode_ack(kind: int, packet_id: int, code: int, text: str = "") -> bytes:
     if not code:
-        return bytes((kind, 2)) + packet_id.to_bytes(2)
+        return (kind << 24 | 2 << 16 | packet_id).to_bytes(4, "big")
     if not text:
         return bytes((kind, 3)) + packet_id.to_bytes(2) + bytes((code,))
     return wire.packet(kind, packet_id.to_bytes(2), bytes((code,)), wire.properties({wire.REASON: text}))

@@ -21,10 +21,10 @@ from typing import Final
 from relay.dialects.base import PACED, DialectOutput
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codes import FAILURES_FROM, NO_SUCH_ID
+from relay.dialects.mqtt.delivery_options import DeliveryOptions
 from relay.dialects.mqtt.packets import DUP, PUBLISH, PUBREC, PUBREL, RETAIN, V5
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.session_state import MqttSessionState, QueuedDelivery
-from relay.dialects.mqtt.subscriptions import DeliveryOptions
 from relay.errors import LimitExceeded
 from relay.wire import kinds
 from relay.wire.handshake import Welcome
@@ -181,7 +181,8 @@ class OutboundPublishes:
             has_pubrec[packet_id] = False
 
         tail = encoded.tail(self.level, subscription_ids, remaining_s)
-        size = len(encoded.topic) + 2 + len(tail)
+        topic = encoded.topic
+        size = len(topic) + 2 + len(tail)
         too_large = size + HEAD_BYTES_MAX > self.bytes_max
         if too_large or (remaining_s == 0 and not dup):
             if too_large:
@@ -193,7 +194,7 @@ class OutboundPublishes:
         message = encoded.message
         if message.fields is not None and kinds.GROUP in message.fields and not first_byte & QOS_2:
             self.session_state.shared[packet_id] = message
-        head = bytes((first_byte,)) + codec.length(size) + encoded.topic + packet_id.to_bytes(2)
+        head = b"".join([first_byte.to_bytes(1, "big"), codec.length(size), topic, packet_id.to_bytes(2, "big")])
         self.output.write(head, tail, None, flags)
 
     def _remaining_s(self, encoded: EncodedPublish) -> int | None:
@@ -214,8 +215,10 @@ class OutboundPublishes:
             return
 
         self._release_packet_id(packet_id)
-        for next_id, dup, delivery in self.session_state.window.release_queued():
-            self._send_with_packet_id(next_id, dup, delivery, PACED)
+        window = self.session_state.window
+        if window.backlog_bytes:
+            for next_id, dup, delivery in window.release_queued():
+                self._send_with_packet_id(next_id, dup, delivery, PACED)
 
     def unfinished(self) -> Iterator[Message]:
         """Yield the undelivered messages of shared subscriptions, so that another subscriber can get them.
@@ -228,6 +231,8 @@ class OutboundPublishes:
                 yield encoded.message
 
     def _release_packet_id(self, packet_id: int) -> None:
-        self.session_state.shared.pop(packet_id, None)
-        self.session_state.outbound_qos2.pop(packet_id, None)
-        self.session_state.window.acknowledge(packet_id)
+        session_state = self.session_state
+        if session_state.shared or session_state.outbound_qos2:
+            session_state.shared.pop(packet_id, None)
+            session_state.outbound_qos2.pop(packet_id, None)
+        session_state.window.acknowledge(packet_id)

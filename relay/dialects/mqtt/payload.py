@@ -25,12 +25,12 @@ from typing import Any, Final
 
 import msgspec
 
-from relay.dialects.base import SharedEncoding
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codec import USER_PROPERTY, Properties
 from relay.dialects.mqtt.packets import V5
 from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, topic_of
 from relay.dialects.payloads import is_json, text_or_raw
+from relay.dialects.shared_encoding import SharedEncoding
 from relay.wire import kinds, trace_context
 from relay.wire.message import Fields, Message
 from relay.wire.text import KEY_BYTES_MAX
@@ -137,13 +137,10 @@ def properties_of(metadata: dict[str, str]) -> Properties:
 class EncodedPublish(SharedEncoding):
     """An outgoing message. Its QoS 0 packet is encoded once for each MQTT version, and shared by all clients."""
 
-    _tail: bytes | None = None
-    _properties: bytes | None = None
-
     def __init__(self, message: Message) -> None:
-        # Do as little as possible: usually nothing else is needed.
-        self.message = message
-        self.frames = {}
+        super().__init__(message)
+        self._tail: bytes | None = None
+        self._properties: bytes | None = None
         fields = message.fields
         if message.kind == kinds.EVENT and not message.flags & kinds.RETAINED:
             if fields is None or _PER_CLIENT_FIELDS.isdisjoint(fields):

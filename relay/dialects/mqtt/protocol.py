@@ -45,8 +45,6 @@ from relay.dialects.mqtt.packets import (
     CONNECT,
     DISCONNECT,
     PINGRESP,
-    PUBACK,
-    PUBLISH,
     PUBREL,
     V5,
     Ack,
@@ -61,6 +59,7 @@ from relay.dialects.mqtt.packets import (
     read,
 )
 from relay.dialects.mqtt.payload import EncodedPublish
+from relay.dialects.mqtt.plain_packets import NOTHING, PlainPackets
 from relay.dialects.mqtt.requests import SubscribeHandler
 from relay.dialects.mqtt.session_state import MqttSessionState
 from relay.dialects.mqtt.topics import RESPONSE_PREFIX, SHARE
@@ -80,9 +79,6 @@ CLOSING: Final = 3
 CLOSED: Final = 4
 
 PING_RESPONSE: Final = bytes((PINGRESP, 0))
-FAST_PATH_PACKETS: Final = (PUBLISH, PUBLISH | 0x02, PUBACK)
-PUBLICATIONS: Final = (PUBLISH, PUBLISH | 0x02)
-NOTHING: Final[tuple[Message, ...]] = ()
 REASONS_FIT: Final = 2048
 """Reason strings are omitted for clients whose maximum packet size is below this, since they might not fit."""
 PACKETS_PER_PONG: Final = 2000
@@ -114,31 +110,24 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
         self._negotiated: ConnectResult
         self._inbound: InboundPublishes
         self._outbound: OutboundPublishes
+        self._plain_packets: PlainPackets
         self._requests: SubscribeHandler
 
     # --- from the client ------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> Iterable[Message]:
         """Parse incoming bytes. On a WebSocket, packets need not be aligned with messages."""
-        # Fast path: exactly one simple PUBLISH, which is how small ones usually arrive.
-        if self.state == OPEN and not self.framer.pieces and len(data) > 3 and data[0] in PUBLICATIONS:
-            size = data[1]
-            start = 2
-            if size > 127:
-                if not 0 < data[2] < 128:  # The length is malformed, or has more than two bytes.
-                    return self._receive_packets(data)
-                size = size & 127 | data[2] << 7
-                start = 3
-            if start + size == len(data) <= self.frame_bytes_max and size <= self.framer.payload_bytes_max:
-                message = self._inbound.convert_simple_publish(data[0], data, start, len(data))
-                if message is not None:
-                    return (message,)
-        return self._receive_packets(data)
+        self.framer.feed(data)
+        if self.state == OPEN:
+            # A small packet usually arrives alone, and then needs no generator.
+            messages = self._plain_packets.take_only(self.frame_bytes_max)
+            if messages is not None:
+                return messages
+        return self._receive_packets()
 
-    def _receive_packets(self, data: bytes) -> Iterator[Message]:
-        """Handle every packet that ``data`` completes, and yield the resulting messages."""
+    def _receive_packets(self) -> Iterator[Message]:
+        """Handle every complete packet in the framer, and yield the resulting messages."""
         framer = self.framer
-        framer.feed(data)
         packet_count = 0
         try:
             while self.state < CLOSING:
@@ -147,24 +136,15 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
                     packet_count = 0
                     yield Message(kinds.PONG)
 
+                messages = self._plain_packets.take(self.frame_bytes_max) if self.state == OPEN else None
+                if messages is not None:
+                    yield from messages
+                    continue
+
                 bounds = framer.next(self.frame_bytes_max, self.limit_name)
                 if bounds is None:
                     return
                 first_byte, start, end = bounds
-
-                # Fast path: a plain publication, or PUBACK.
-                if first_byte in FAST_PATH_PACKETS and self.state == OPEN and framer.refusal is None:
-                    if first_byte != PUBACK:
-                        message = self._inbound.convert_simple_publish(first_byte, framer.data, start, end)
-                        if message is not None:
-                            yield message
-                            continue
-                    elif end - start == 2:
-                        packet_id = int.from_bytes(framer.data[start:end])
-                        if packet_id:
-                            self._outbound.acknowledged(first_byte, packet_id)
-                            continue
-
                 body = Reader(framer.data, start, end, self._options.packet_items_max)
                 if self.state == WAITING:
                     if first_byte != CONNECT:
@@ -194,8 +174,8 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
                 self.level = error.level
 
     def extend_run(self, run: Run) -> None:
-        if run.kind == kinds.PUBLISH and self.state == OPEN:
-            self._inbound.extend_run(run, self.framer, self.frame_bytes_max)
+        if self.state == OPEN:
+            self._plain_packets.extend_run(run, self.frame_bytes_max)
 
     def has_stopped_reading(self) -> bool:
         return self.state >= CLOSING
@@ -239,6 +219,7 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
             self._session_state, buffer, self.level, self.setting, self._options, self._sends_reasons
         )
         self._outbound = OutboundPublishes(self._session_state, buffer, self.level, bytes_max, self.setting.wall)
+        self._plain_packets = PlainPackets(self.framer, self._inbound, self._outbound)
         subscriptions_max = self.setting.limits.subscriptions_max
         self._requests = SubscribeHandler(
             self._session_state, buffer, self.level, self._options, subscriptions_max, packet.bridge

@@ -17,8 +17,8 @@ import msgspec
 from relay.dialects.mqtt import codec, codes
 from relay.dialects.mqtt.codes import MqttProtocolError
 from relay.dialects.mqtt.connect import TOKEN
+from relay.dialects.mqtt.delivery_options import MqttSubscription
 from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, SubscriptionRequest, Unsubscribe
-from relay.dialects.mqtt.subscriptions import MqttSubscription
 from relay.dialects.mqtt.topics import HIDDEN, RESERVED_PREFIX, RESPONSE_PREFIX, SYSTEM, TopicFilter, filter_of
 from relay.errors import BadName, Denied, LimitExceeded, RelayError, Unavailable
 from relay.wire import kinds

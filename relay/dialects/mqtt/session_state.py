@@ -27,10 +27,11 @@ from typing import Final
 import msgspec
 
 from relay.dialects.inflight import InflightWindow
+from relay.dialects.mqtt.delivery_options import MqttSubscription
 from relay.dialects.mqtt.packets import SubscriptionRequest
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.publish_keys import PublishKeys
-from relay.dialects.mqtt.subscriptions import MqttSubscription, Subscriptions
+from relay.dialects.mqtt.subscriptions import Subscriptions
 from relay.dialects.mqtt.topics import SYSTEM, filter_of
 from relay.wire import kinds
 from relay.wire.message import Message
