@@ -229,8 +229,7 @@ def _run_mypyc(directory: Path) -> list:
     c_files, _, runtime_files = mypyc.generate_c(sources, options, groups, files, compiler_options)
 
     generated = c_files, [(each.path, each.include_dirs, each.internal) for each in runtime_files]
-    # Level 2 would make the build half as long again, and the code no more than 3% faster.
-    return mypyc.mypycify(arguments, opt_level="1", debug_level="0", skip_cgen_input=generated, **settings)
+    return mypyc.mypycify(arguments, opt_level="2", debug_level="0", skip_cgen_input=generated, **settings)
 
 
 def _compiler_command() -> list[str]:
