@@ -14,7 +14,7 @@ from msgspec import Raw
 from twisted.internet.task import deferLater
 
 from relay import errors
-from relay.core.queues.cluster.leader import RemoteSessionProxy
+from relay.core.queues.cluster.remote_session import RemoteSessionProxy
 from relay.core.queues.consumers import Consumer, SessionConsumer
 from relay.core.queues.crashes.marks import split_mark
 from relay.core.queues.reads import read_item, read_items
@@ -233,7 +233,7 @@ def _describe_worker(worker: str, consumer: Consumer) -> dict[str, Any]:
         "lease_s": consumer.lease_s,
     }
     if isinstance(consumer, SessionConsumer):
-        session: object = consumer.session
+        session = consumer.session
         description["user"] = consumer.session.user
         if consumer.session.identity.plugin_name:
             description["plugin"] = consumer.session.identity.plugin_name

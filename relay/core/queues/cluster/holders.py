@@ -31,7 +31,7 @@ import attrs
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.cluster.freshness import FRESH_S
-from relay.core.queues.cluster.leader import RemoteSessionProxy
+from relay.core.queues.cluster.remote_session import RemoteSessionProxy
 from relay.core.queues.consumers import SessionConsumer
 from relay.core.queues.registry import rule_of
 from relay.core.rpc.pending_calls import error_of
@@ -106,7 +106,7 @@ class JobHolders:
 
     async def confirm_holder(self, consumer: Consumer, number: int) -> None:
         """Raise ``Unavailable`` unless the job has really been passed to the consumer."""
-        session: object = consumer.session if isinstance(consumer, SessionConsumer) else None
+        session = consumer.session if isinstance(consumer, SessionConsumer) else None
         if not isinstance(session, RemoteSessionProxy):
             return
         if session.node not in self._nodes.reachable_nodes():

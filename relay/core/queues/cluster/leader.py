@@ -14,15 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
-
-import msgspec
+from typing import TYPE_CHECKING, Final
 
 from relay import errors
-from relay.config.auth import EVERYTHING
 from relay.core.hub import error_message
-from relay.core.permissions import Permissions
 from relay.core.queues.cluster.put_order import BrokenPipelines
+from relay.core.queues.cluster.remote_session import CONNECTED, RemoteSessionProxy
 from relay.interfaces.records import QueuePut
 from relay.util.node_ids import NodeId
 from relay.wire import internode, kinds
@@ -33,89 +30,9 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.queues.queues import Queues
     from relay.interfaces import IQueueRouting
-    from relay.util.timer_wheel import TimerEntry
 
 PROXY_GRACE_S: Final = 30.0
 """How many seconds to keep the session proxies of a node that has become unreachable, unless a lease is longer."""
-
-
-class _AllFilters:
-    """A stand-in for a set that contains every transfer filter, such as compression.
-
-    The leader can send any message unchanged. The session's own node undoes the filters that the client does not
-    support.
-    """
-
-    def issuperset(self, others: object) -> bool:
-        """Accept all filters."""
-        return True
-
-
-class _Identity(msgspec.Struct, frozen=True):
-    """Allows every action. The session's own node checks permissions."""
-
-    permissions: Permissions = Permissions(EVERYTHING)
-    plugin_name: str = ""
-
-
-class _Realm(msgspec.Struct, frozen=True):
-    name: str
-
-
-class _Peer(msgspec.Struct, frozen=True):
-    """A placeholder for a connection on another node."""
-
-    address: str = ""
-    listener: str = ""
-
-
-CONNECTED: Final = _Peer()
-
-
-class RemoteSessionProxy:
-    """Represents a session on any node, with the subset of ``Session`` that the queue code uses."""
-
-    __slots__ = (
-        "end_timer",
-        "ended",
-        "filters",
-        "hub",
-        "id",
-        "identity",
-        "is_external",
-        "node",
-        "nodes",
-        "peer",
-        "realm",
-        "sender",
-        "user",
-    )
-
-    def __init__(self, hub: Hub, nodes: IQueueRouting, node: NodeId, realm: str, sender: Sender | None) -> None:
-        self.hub = hub
-        self.nodes = nodes
-        self.node = node
-        # The sender is None for requests from an operator or a handler.
-        self.id = "" if sender is None else sender.session
-        self.user = "" if sender is None else sender.user
-        self.sender = sender
-        self.realm = _Realm(realm)
-        self.identity = _Identity()
-        self.is_external = False
-        """Whether the client is known to run outside its node's process."""
-        self.filters = _AllFilters()
-        self.peer: _Peer | None = CONNECTED
-        self.ended = False
-        self.end_timer: TimerEntry | None = None
-
-    @property
-    def is_in_process(self) -> bool:
-        """Whether the client may be a plugin of its node."""
-        return not self.is_external
-
-    def send(self, message: Message, ahead: bool = False) -> None:
-        """Send ``message`` to the real session, through its node."""
-        self.nodes.tell(self.node, self.id, message)
 
 
 class QueueLeader:
@@ -153,7 +70,7 @@ class QueueLeader:
             if message.kind == kinds.RENEW:
                 self._check_freshness(realm, request.queue)
             if message.kind == kinds.QUEUE_KIND:
-                temporary = _as_session(RemoteSessionProxy(self._hub, self._nodes, node, realm, sender))
+                temporary = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
                 self._queues.admin.execute(temporary, message, request.queue)
             else:
                 proxy = self._proxy_for(node, realm, sender)
@@ -186,7 +103,7 @@ class QueueLeader:
             return  # the session consumes nothing here, or has migrated away from that node
 
         if change == internode.LEFT:
-            self._queues.hosted.remove_consumer(_as_session(proxy), queue, "its consumer has left")
+            self._queues.hosted.remove_consumer(proxy, queue, "its consumer has left")
             self._release(proxy)
         else:
             self._update_state(proxy, change)
@@ -203,12 +120,12 @@ class QueueLeader:
         if queue is not None and not registry.freshness.check(queue):
             raise errors.Unavailable("this node may no longer lead the queue; try again")
 
-    def _consume(self, session: Any, node: NodeId, request: QueueRequest, message: Message) -> None:
+    def _consume(self, session: RemoteSessionProxy, node: NodeId, request: QueueRequest, message: Message) -> None:
         session.peer = None if request.away else CONNECTED
         if request.is_external:
-            session.is_external = True
+            session.is_in_process = False
         if request.plugin_name:
-            session.identity = _Identity(plugin_name=request.plugin_name)
+            session.update_labels(session.user, request.plugin_name)
         if session.node != node:
             # The session seems to have migrated, but this may be a delayed request from its old node. In that case,
             # UNCONSUME makes the node that really has the session register its consumers again.
@@ -226,9 +143,9 @@ class QueueLeader:
     def handed_over(self) -> None:
         """Drop the session proxies that have no consumers left. Call this after handing queues to another leader."""
         for proxy in list(self._proxies.values()):
-            self._release(_as_session(proxy))
+            self._release(proxy)
 
-    def _release(self, session: Any) -> None:
+    def _release(self, session: RemoteSessionProxy) -> None:
         if not self._queues.hosted.consumes(session):
             if session.end_timer is not None:
                 session.end_timer.cancel()
@@ -243,21 +160,22 @@ class QueueLeader:
             registry.crash_guard.evidence.note_crash()
 
         proxies = [proxy for proxy in self._proxies.values() if proxy.node == node and proxy.end_timer is None]
-        self._queues.hosted.suspect_jobs([_as_session(proxy) for proxy in proxies if proxy.is_in_process])
+        self._queues.hosted.suspect_jobs([proxy for proxy in proxies if proxy.is_in_process])
         for proxy in proxies:
             proxy.peer = None
-            if proxy.is_external:
-                self._queues.hosted.excuse_jobs(_as_session(proxy))
+            if not proxy.is_in_process:
+                self._queues.hosted.excuse_jobs(proxy)
             self._update_state(proxy, internode.CUT)
             end = partial(self._update_state, proxy, internode.ENDED)
-            proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)
+            proxy.end_timer = self._hub.wheel.call_later(self._grace_s(proxy), end)
 
-    def _grace_s(self, session: Any) -> float:
+    def _grace_s(self, session: RemoteSessionProxy) -> float:
         """Return how long to keep an unreachable session. Its jobs cannot be cancelled until it has ended."""
         consumers = self._queues.hosted.sessions.get(session, {}).values()
         return max([PROXY_GRACE_S, *(consumer.lease_s for consumer in consumers if consumer.held)])
 
-    def _proxy_for(self, node: NodeId, realm: str, sender: Any) -> Any:
+    def _proxy_for(self, node: NodeId, realm: str, sender: Sender | None) -> RemoteSessionProxy:
+        assert sender is not None  # Only requests about a whole queue come from no session.
         proxy = self._proxies.get(sender.session)
         if proxy is None:
             proxy = self._proxies[sender.session] = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
@@ -267,11 +185,10 @@ class QueueLeader:
             self._update_state(proxy, internode.BACK)
 
         # The session may have been bound to another user.
-        proxy.user = sender.user
-        proxy.sender = sender
+        proxy.update_labels(sender.user, proxy.identity.plugin_name)
         return proxy
 
-    def _update_state(self, session: Any, change: int) -> None:
+    def _update_state(self, session: RemoteSessionProxy, change: int) -> None:
         queues = self._queues.hosted
         if change == internode.AWAY:
             session.peer = None
@@ -318,7 +235,3 @@ class QueueLeader:
 
     def _refuse(self, node: NodeId, session: str, number: int, error: errors.RelayError) -> None:
         self._nodes.tell(node, session, error_message(error, number))
-
-
-def _as_session(proxy: RemoteSessionProxy) -> Any:
-    return proxy

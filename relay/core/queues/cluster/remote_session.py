@@ -1,0 +1,67 @@
+"""The session that stands in, on a queue's leader, for a client of any node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import attrs
+
+from relay.config import Slow
+from relay.config.auth import EVERYTHING
+from relay.core.identity import Identity
+from relay.core.permissions import Permissions
+from relay.core.realm import LocalDirectory, Realm
+from relay.core.sessions.base_peer import BasePeer
+from relay.core.sessions.send_buffer import Flusher, SendBuffer
+from relay.core.sessions.session import Session
+from relay.wire.binary import encode_frame
+from relay.wire.contracts import BINARY_MESSAGE
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.interfaces import IQueueRouting
+    from relay.util.node_ids import NodeId
+    from relay.util.timer_wheel import TimerEntry
+    from relay.wire.message import Message, Sender
+
+_ALL_FILTERS: Final = frozenset(range(256))
+"""The leader sends every message unchanged. The session's own node undoes the filters that its client lacks."""
+_ALL_PERMISSIONS: Final = Permissions(EVERYTHING)
+"""The session's own node has checked its permissions."""
+
+_UNUSED_OUTBOX: Final = SendBuffer(Flusher(lambda flush: None), len, Slow(), lambda: None)
+CONNECTED: Final = BasePeer("", "", BINARY_MESSAGE, encode_frame, _UNUSED_OUTBOX)
+"""A placeholder for a connection on another node. Nothing is sent to it."""
+
+
+class RemoteSessionProxy(Session):
+    """Represents a session for the queue code. It is in none of this node's tables of sessions.
+
+    Args:
+        sender: The session, or None for a request from an operator or a handler.
+
+    Attributes:
+        is_in_process: True unless the client is known to run outside its node's process.
+    """
+
+    __slots__ = ("end_timer", "node", "nodes")
+
+    def __init__(self, hub: Hub, nodes: IQueueRouting, node: NodeId, realm: str, sender: Sender | None) -> None:
+        identity = Identity("" if sender is None else sender.user, realm, _ALL_PERMISSIONS, "")
+        id_ = "" if sender is None else sender.session
+        super().__init__(hub, id_, identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)
+        self.nodes = nodes
+        self.node = node
+        self.is_in_process = True
+        self.filters = _ALL_FILTERS
+        self.peer = CONNECTED
+        self.end_timer: TimerEntry | None = None
+
+    def update_labels(self, user: str, plugin_name: str) -> None:
+        """Record whose session this is, as operators are shown."""
+        if user != self.identity.user or plugin_name != self.identity.plugin_name:
+            self.identity = attrs.evolve(self.identity, user=user, plugin_name=plugin_name)
+
+    def send(self, message: Message, ahead: bool = False) -> None:
+        """Send ``message`` to the real session, through its node."""
+        self.nodes.tell(self.node, self.id, message)
