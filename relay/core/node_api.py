@@ -43,6 +43,9 @@ log = Logger()
 Operate = Callable[[str, Mapping[str, Any], str], Coroutine[Any, Any, Any]]
 """Executes an admin operation, given its name, its request and a realm."""
 
+OFFSET_MAX: Final = 2**63 - 1
+"""The largest number that every store accepts."""
+
 
 async def no_operations(name: str, request: Mapping[str, Any], realm: str) -> Any:
     """Reject every admin operation. Used when the core runs without the admin service."""
@@ -260,6 +263,7 @@ class NodeApi:
         if policy is None:
             raise errors.Unsupported(f"channel {channel} keeps no history; set `history` in its rule in `channels`")
         check_ms("since_time", since_time)
+        _check_query(realm, after=after, before=before, since_time=since_time, limit=min(limit, OFFSET_MAX))
 
         store = histories.store_for(policy)
         limits = self._hub.config.history
@@ -321,3 +325,12 @@ class NodeApi:
         if was_subscribed:
             self._sessions.memberships.change_soon(realm, user, channel, None)
         return was_subscribed
+
+
+def _check_query(realm: object, **numbers: object) -> None:
+    """Raise ``BadBody`` for a value that a store could not use, because an error in its thread stops the node."""
+    if not isinstance(realm, str):
+        raise errors.BadBody(f"realm: expected a string, not {realm!r}")
+    for name, value in numbers.items():
+        if not isinstance(value, int | float) or not -OFFSET_MAX <= value <= OFFSET_MAX:
+            raise errors.BadBody(f"{name}: expected a whole number, not {value!r}")

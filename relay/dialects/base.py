@@ -165,6 +165,10 @@ class PersistentSessionState(SessionState, Protocol):
         """Give up on the session frames up to ``position``, and count them as received. Called after an overflow."""
 
 
+class _OpenEncoding(SharedEncoding):
+    """The default encoding. Unlike its compiled base class, it accepts attributes that a protocol adds."""
+
+
 class OversizeHandler:
     """A mixin for a ``DialectProtocol`` whose connection can outlive some WebSocket messages that are too large."""
 
@@ -279,7 +283,7 @@ class DialectProtocol:
     _claimed_names: tuple[str, str] | None = None
     """The user name and client ID as the client sent them, if a login can fail without a hello that has them."""
     encoding: int = 0
-    encode: ClassVar[type[SharedEncoding]] = SharedEncoding
+    encode: ClassVar[type[SharedEncoding]] = _OpenEncoding
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()

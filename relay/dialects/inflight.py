@@ -15,6 +15,7 @@ from itertools import takewhile
 from typing import Final, Self
 
 import msgspec
+from mypy_extensions import mypyc_attr
 
 NUMBERS_MAX: Final = 0xFFFF
 WAITING_MAX: Final = 1000
@@ -28,6 +29,7 @@ WINDOW: Final = "window"
 _decode_state: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, int]]]).decode
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class InflightWindow[T]:
     """Assigns packet numbers to frames that need an acknowledgement, and queues them while the window is full.
 

@@ -187,6 +187,8 @@ def fields_of(extras: dict[str, Any]) -> Fields | None:
             continue
         if kinds.FIELDS[number][1] == "uint" and (type(value) is not int or value < 0):
             raise BadBody(f"{name}: expected a whole number of at least 0")
+        if kinds.FIELDS[number][1] == "text" and not isinstance(value, str):
+            raise BadBody(f"{name}: expected a string, not {value!r}")
         fields[number] = value
     return fields or None
 

@@ -466,6 +466,12 @@ class OriginalPayloadTests(SynchronousTestCase):
         result = Hooks(Clock(), plugins=[plugin]).before_publish(FakeSession(), message("darn"))
         self.assertEqual((type(result.body), result.body), (bytes, b"****"))
 
+    def test_replacement_with_text_for_a_body_is_refused_and_reported(self):
+        plugin = Plugin(before_publish=lambda session, sent: structs.replace(sent, body="****"))
+        self.failureResultOf(Hooks(Clock(), plugins=[plugin]).before_publish(FakeSession(), message("darn")), Refused)
+        (failure,) = self.flushLoggedErrors(TypeError)
+        self.assertIn("must be bytes, not str", str(failure.value))
+
     def test_hook_that_follows_one_that_waits(self):
         waiting = Deferred()
         plugins = [Plugin("first", before_publish=lambda session, message: waiting), Plugin(before_publish=mask)]
