@@ -19,7 +19,8 @@ from relay.admin.schema.base import Operation, Reply, Request, SessionNeed
 from relay.admin.schema.catalog import OPERATIONS, PREFIX
 from relay.admin.schema.traces import TraceShown
 from relay.app import Application, Context
-from relay.core.authorization import consult_authorizer, require
+from relay.core.authorization import require
+from relay.core.external_authorization import consult_authorizer
 from relay.errors import RelayError, Unsupported
 from relay.wire.trace_context import with_trace_context_of
 

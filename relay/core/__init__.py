@@ -31,6 +31,7 @@ Modules:
     turns                         ends a client's turn when its time is up
     identity, permissions         who a session is and what it may do
     authorization                 the one place that decides whether an action is allowed
+    external_authorization        waits for an authorizer outside the node
     channel_access                what a session may learn about a channel
     read_approvals                asks plugins and HTTP hooks whether a session may read a channel
     node_api                      the API for handlers and plugins

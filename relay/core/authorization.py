@@ -13,7 +13,7 @@ what the receiver does, both names must be authorized.
 The external authorizer (``relay.core.auth.dynamic``) can only restrict these decisions further. Handlers cannot wait
 for its asynchronous reply, so it is consulted before the handler runs, about the targets that ``access_requests_of``
 finds in the frame. If the target is in the message body, ``access_requests_of`` does not find it, and the handler must
-call ``authorize_async``.
+call ``external_authorization.authorize_async``.
 
 Reading a channel depends on more than one list of patterns, so ``relay.core.channel_access`` decides that, on top of
 this module. No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
@@ -146,26 +146,6 @@ def authorize_push_to_procedure(session: Session, name: str) -> None:
 
 def _call_is_needed(name: str) -> Denied:
     return Denied(f"no permission `call` for procedure {name}, which a push to it needs too")
-
-
-async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
-    """Like ``authorize``, but also consult the external authorizer.
-
-    Use this for a target that ``access_requests_of`` cannot see, such as a room named in the body of a call. It
-    suspends only if an external authorizer is configured.
-    """
-    authorize(session, action, kind, name)
-    await consult_authorizer(session, action, kind, name)
-    authorize(session, action, kind, name)  # the session's identity may have changed during the wait
-
-
-async def consult_authorizer(session: Session, action: Action, kind: TargetKind, name: str) -> None:
-    """Ask the external authorizer, if there is one, and raise ``RelayError`` if it does not approve.
-
-    The session's own permissions are not checked.
-    """
-    if session.hub.authorizer is not None:
-        await session.hub.authorizer.approve(session, AccessRequest(action, kind, name))
 
 
 def is_fixed_channel(permissions: Permissions, user: str, channel: str) -> bool:

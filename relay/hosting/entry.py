@@ -209,9 +209,13 @@ class Entry:
             invocation.continue_in_task(task, steps, context)
             return invocation
         outcome = outcome_of(task)
-        if isinstance(outcome, Failure):
-            outcome.raiseException()
-        return outcome
+        if not isinstance(outcome, Failure):
+            return outcome
+        assert outcome.value is not None
+        try:
+            raise outcome.value
+        finally:
+            del outcome, task  # They refer to the exception, whose traceback refers to this frame.
 
     def _invocation_in(self, context: Context, secrets: tuple[str, ...] = ()) -> Invocation:
         invocation = context.run(current_invocation)

@@ -10,6 +10,7 @@ A handler is an ``async (request) -> response`` function that knows nothing abou
     head              parsing and validation of the request line and headers
     query             query parameters, and their likely misspellings
     framing, body     delimiting and buffering request bodies
+    content           reading a whole body, as bytes or JSON
     response_writer   writing responses with backpressure
     sse               server-sent events
     static_memory     serving files from memory

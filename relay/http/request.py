@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import AsyncGenerator
-from http import HTTPStatus
+from collections.abc import AsyncGenerator, Coroutine
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 from mypy_extensions import mypyc_attr
 
 from relay.http import client_address
 from relay.http.body import RequestBody, empty_body
-from relay.http.message import Headers, HttpError, HttpPeer, ParsedHead
+from relay.http.content import read_decoded, read_json, unsupported_coding
+from relay.http.message import Headers, HttpPeer, ParsedHead
 
 if TYPE_CHECKING:
     from relay.http.site import Route
@@ -125,7 +123,7 @@ class Request:
         if self.body is None:
             return empty_body()
         if self.coding:
-            raise _unsupported_coding(b"identity")
+            raise unsupported_coding(b"identity")
         return self.body.pieces()
 
     def read_nowait(self) -> bytes | None:
@@ -134,44 +132,10 @@ class Request:
             return b""
         return None if self.coding else self.body.read_nowait()
 
-    async def read(self) -> bytes:
+    def read(self) -> Coroutine[Any, Any, bytes]:
         """Read and decompress the whole body. Raises ``HttpError`` if it is too large, malformed or too slow."""
-        body = self.body
-        if body is None:
-            return b""
-        if not self.coding:
-            return await body.read()
-        if self.coding not in (b"gzip", b"x-gzip", b"deflate"):
-            raise _unsupported_coding(b"gzip, deflate")
-        return _decompressed(await body.read(), body.bytes_max)
+        return read_decoded(self.body, self.coding)
 
-    async def value[T](self, kind: type[T]) -> T:
+    def value[T](self, kind: type[T]) -> Coroutine[Any, Any, T]:
         """Decode the body as JSON of type ``kind``. Raise an ``HttpError`` that names any invalid value."""
-        data = await self.read()
-        try:
-            return msgspec.json.decode(data, type=kind)
-        except msgspec.ValidationError as error:
-            raise HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, str(error)) from None
-        except msgspec.DecodeError as error:
-            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not JSON: {error}") from None
-
-
-def _unsupported_coding(accepted: bytes) -> HttpError:
-    message = f"this Content-Encoding is not supported here; use {accepted.decode()}"
-    return HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, message, [(b"Accept-Encoding", accepted)])
-
-
-def _decompressed(data: bytes, bytes_max: int) -> bytes:
-    """Decompress a gzip or zlib stream. Raise ``HttpError`` if it is invalid or expands beyond ``bytes_max``."""
-    stream = zlib.decompressobj(32 + zlib.MAX_WBITS)  # 32 accepts both headers
-    try:
-        data = stream.decompress(data, bytes_max + 1)
-    except zlib.error as error:
-        raise HttpError(HTTPStatus.BAD_REQUEST, f"the body does not match its Content-Encoding: {error}") from None
-
-    if len(data) > bytes_max:
-        message = f"the decompressed body is larger than {bytes_max} bytes, the limit here"
-        raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)
-    if not stream.eof or stream.unused_data:
-        raise HttpError(HTTPStatus.BAD_REQUEST, "the body must be exactly one complete compressed stream")
-    return data
+        return read_json(self.body, self.coding, kind)

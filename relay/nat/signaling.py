@@ -41,7 +41,8 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.config.direct import Direct
-from relay.core.authorization import Delegation, authorize_async, consult_authorizer
+from relay.core.authorization import Delegation
+from relay.core.external_authorization import authorize_async, consult_authorizer
 from relay.core.hub import error_message
 from relay.core.rpc.pending_calls import error_of
 from relay.interfaces import ISignaling

@@ -6,7 +6,7 @@ Many coroutines never suspend. Running one as a plain call costs 0.3 µs, compar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from types import TracebackType
 from types import coroutine as generator_coroutine
 from typing import Any, Final
@@ -172,3 +172,11 @@ def as_deferred(function: Callable[[Callable[[Any, RelayError | None], object]],
 
     function(done)
     return deferred
+
+
+async def await_then_call[T](awaitable: Awaitable[T], cleanup: Callable[[], object]) -> T:
+    """Wait for ``awaitable``, and call ``cleanup`` however that ends. Compiled modules must not await by themselves."""
+    try:
+        return await awaitable
+    finally:
+        cleanup()

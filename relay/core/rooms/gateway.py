@@ -18,8 +18,9 @@ from twisted.python.failure import Failure
 
 from relay import app, errors
 from relay.app.arguments import encode
-from relay.core.authorization import authorize_async, is_allowed, session_may
+from relay.core.authorization import is_allowed, session_may
 from relay.core.channel_access import grant_of, is_admitted, login_allows
+from relay.core.external_authorization import authorize_async
 from relay.core.permissions import denies_by_room, has_subscriber_rooms
 from relay.core.rooms import messages
 from relay.core.rooms.returning_users import has_verified_user

@@ -6,7 +6,7 @@ neither through an interface.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from mypy_extensions import mypyc_attr
@@ -120,7 +120,7 @@ class BasePeer:
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
         raise NotImplementedError
 
-    async def challenge(self, question: Any) -> Any:
+    def challenge(self, question: Any) -> Awaitable[Any]:
         raise NotImplementedError
 
     def pause(self, why: str) -> None:

@@ -10,7 +10,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from relay import app, errors
-from relay.core.authorization import consult_authorizer
+from relay.core.external_authorization import consult_authorizer
 from relay.nat.files.partial_file import PartialFile
 from relay.nat.files.store import FileRepository
 from relay.wire import files

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from relay import app
-from relay.core.authorization import authorize_async
+from relay.core.external_authorization import authorize_async
 from relay.errors import BadBody
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.wire.tunnels.messages import PREFIX, Lease, Number, Short, TunnelGrant, TunnelRequest

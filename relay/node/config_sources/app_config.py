@@ -36,7 +36,8 @@ from relay.config.loader.parser_limits import TooComplex, check_xml
 from relay.config.loader.parsers import describe_yaml_error, parse_json, parse_toml
 from relay.config.loader.yaml_versions import FREE_FORM, describe_ambiguities, load_yaml
 from relay.config.registry import Registry
-from relay.core.authorization import consult_authorizer, require
+from relay.core.authorization import require
+from relay.core.external_authorization import consult_authorizer
 from relay.core.sessions.session import Session
 from relay.keys.kv.commands import Compare, Delete, Event, Pair, Put, Result, Step, Txn
 from relay.keys.kv_client import KeyValueClient

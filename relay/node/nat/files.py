@@ -15,7 +15,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.config import Config
-from relay.core.authorization import consult_authorizer
+from relay.core.external_authorization import consult_authorizer
 from relay.core.identity import Identity
 from relay.core.sessions.internal_session import InternalSession
 from relay.http.site import Route

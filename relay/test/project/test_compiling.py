@@ -44,6 +44,12 @@ class SourceTests(SynchronousTestCase):
         self.assertIn(TESTS / "support/faults/power_cut.c", found)
         self.assertEqual([path for path in found if not path.is_relative_to(TESTS)], [])
 
+    def test_compiled_modules_have_no_coroutines_and_name_their_loggers(self):
+        for name in MODULES:
+            source = (ROOT / f"{name.replace('.', '/')}.py").read_text("utf-8")
+            self.assertNotIn("async def ", source, name)
+            self.assertNotIn("Logger()", source, name)
+
     def test_each_listed_name_is_a_module_and_listed_once(self):
         plain_modules = {name for name, module in modules().items() if not module.is_package}
         self.assertEqual(sorted(MODULES), sorted(plain_modules.intersection(MODULES)))

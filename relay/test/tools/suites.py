@@ -237,6 +237,8 @@ COMPILED_MODULES = frozenset(
         "test_password_sample",
         "test_shipped_examples",
         "test_testing_isolation",
+        # Compiled code can form reference cycles that the same source does not:
+        "test_repetitions",
     )
 )
 FUZZER_SUFFIXES = ("_fuzz", "_garbage", "_spoofed")
@@ -246,7 +248,6 @@ NEVER_COMPILED = {
     "test_backend_publisher.OrderTests.test_publications_that_follow_each_other_are_not_divided": (
         "It patches a constant."
     ),
-    "test_last_release.InterfaceTests.test_python_names_and_signatures": "It reads the signatures of coroutines.",
 }
 """The modules, classes and tests that run uncompiled even with ``--compiled``, each with its reason.
 

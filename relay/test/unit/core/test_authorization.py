@@ -12,7 +12,7 @@ from relay.app import Application
 from relay.config import ChannelHistory, ChannelRule, Config
 from relay.config.auth import EVERYTHING, Auth, Permit, Procedures
 from relay.config.tunnels import Tunnels
-from relay.core.authorization import authorize_async
+from relay.core.external_authorization import authorize_async
 from relay.core.internode.outbound import resolve_remote_target, target_of
 from relay.core.permissions import permissions_for
 from relay.core.rooms.gateway import RoomProcedures

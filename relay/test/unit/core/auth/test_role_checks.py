@@ -5,7 +5,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.auth import EVERYTHING, Auth
 from relay.core.auth.dynamic import has_authorizer
-from relay.core.authorization import authorize_async
+from relay.core.external_authorization import authorize_async
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.internal_session import InternalSession
