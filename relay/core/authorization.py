@@ -21,6 +21,7 @@ this module. No other module may evaluate ``Permissions``; ``test_architecture``
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 from msgspec import UNSET
@@ -58,14 +59,14 @@ class AccessRequest(NamedTuple):
 class ExternalAuthorizer(Protocol):
     """A service outside the node that has to approve requests, in addition to the permissions."""
 
-    async def approve(
+    def approve(
         self,
         session: Session,
         request: AccessRequest,
         prefix: str = "",
         identity: Identity | None = None,
         message: Message | None = None,
-    ) -> None:
+    ) -> Awaitable[None]:
         """Raise ``RelayError`` unless the request is approved.
 
         Args:

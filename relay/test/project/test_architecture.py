@@ -157,6 +157,8 @@ EXCEPTIONS = {
     "relay.dialects.registry imports relay.compat.registry": "for the specs; declaration_violations keeps it pure",
     "relay.interfaces.plugin imports relay.client": "connect returns a Client; for type checking only",
     "relay.interfaces imports relay.core.identity": "IAuthenticator returns an Identity; for type checking only",
+    "relay.interfaces.transport imports relay.core.sessions.base_peer": "the core needs this class; for type checking",
+    "relay.core.sessions.call_drain assigns self._router.procedures.check_caller": "it exists only during a stop",
     "relay.keys.kv_client assigns machine.on_change": "the state machine is built before its group",
     "relay.keys.lease_clock assigns machine.on_leadership": "the machine is built before its group",
     "relay.compat.majula.signaled_links assigns factory.protocol": "Autobahn's factory has no parameter for it",
