@@ -152,7 +152,8 @@ class ConnectionTurn:
         if self._may_be_one_portion(session, len(data)):
             self._enter(PORTIONED)
             deliveries = count_deliveries(session.hub, handle, data)
-            if self._backlog is None:  # Otherwise the time was up, and the state is INTERRUPTED.
+            # Compiled code would take ``_backlog`` to be still None, because it was before the input was handled.
+            if not self.has_backlog:  # Otherwise the time was up, and the state is INTERRUPTED.
                 self._return_to_direct(has_small_audiences=deliveries < len(data))
             return True
 

@@ -47,14 +47,14 @@ PLANTS = (
     (
         "stand-ins-of-the-dead-stay",
         "core.queues.cluster.leader",
-        "            proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)\n",
+        "            proxy.end_timer = self._hub.wheel.call_later(self._grace_s(proxy), end)\n",
         "",
     ),
     (
         "stand-ins-outlive-queues",
         "core.queues.cluster.leader",
-        "            self._release(_as_session(proxy))\n",
-        "            pass\n",
+        "        for proxy in list(self._proxies.values()):\n            self._release(proxy)\n",
+        "        pass\n",
     ),
     (
         "ended-stand-in-stays",

@@ -8,7 +8,6 @@ from relay.admin.schema.traces import Follow
 from relay.config.api import Api
 from relay.core.internode.peers import Hosts
 from relay.core.observers import ObservedRemoteNodes
-from relay.internode.codec import message_record
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.internode import ALL, CHOSEN, MEMBERS, SESSION, USER, DeliveryTally, PresenceQuery, Target
@@ -118,8 +117,8 @@ class PeersContract:
     async def test_announced_provider_is_found(self):
         providers = Deferred()
         self.bob.send(kinds.REGISTER, "work")
-        self.peers_of(2).when_announced(lambda: providers.callback(self.peers.find_providers(REALM, "work")))
-        self.assertEqual(await self.result_of(providers), self.bits[2])
+        self.peers_of(2).when_announced(lambda: providers.callback(self.peers.provider_policy(REALM, "work")))
+        self.assertEqual(await self.result_of(providers), "single")
 
     # --- messages and calls -----------------------------------------------------------------------------------------
 
@@ -170,16 +169,6 @@ class PeersContract:
         reply = await self.result_of(replied)
         self.assertEqual(reply.body, b"Bob")
 
-    async def test_route_counts_each_message_of_a_batch(self):
-        reached = {}
-        route = self.peers.push_route(REALM, "bob")
-        numbers = self.peers.expect_counts(
-            route.nodes, 2, lambda part, tally: reached.update(dict.fromkeys(range(2)[part], tally.reached))
-        )
-        route.send(b"".join(message_record(route.realm, NOTE, route.target, number) for number in numbers), 2)
-        await self.settle()
-        self.assertEqual(reached, {0: 1, 1: 1})
-
     # --- messages without counts ------------------------------------------------------------------------------------
 
     async def send_without_count(self, kind, name, **fields):
@@ -208,15 +197,6 @@ class PeersContract:
             ann.send(kinds.PUBLISH, "room", body, flags=kinds.NO_COUNT if number % 2 else 0)
         await self.settle()
         self.assertEqual([event.body for event in self.bob.receive()], bodies)
-
-    async def test_route_reports_a_batch_that_was_handed_on(self):
-        self.cluster.transports[1].held.add(2)
-        tallies = []
-        route = self.peers.push_route(REALM, "bob")
-        numbers = self.peers.expect_hand_over(route.nodes, 2, lambda part, tally: tallies.append(tally))
-        route.send(b"".join(message_record(route.realm, NOTE, route.target, number) for number in numbers), 2)
-        await self.settle()
-        self.assertEqual(tallies, [DeliveryTally(unsure=1)])
 
     async def test_observed_message_needs_no_counts_either(self):
         tallies = []

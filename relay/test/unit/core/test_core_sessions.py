@@ -505,7 +505,7 @@ class HookTests(SynchronousTestCase):
     def test_routing_bug_fails_only_its_message(self):
         core = Core()
         ann = core.connect("ann")
-        core.router.handlers[kinds.PUBLISH] = lambda session, message: 1 / 0
-        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PUBLISH, "c", b""))), errors.InternalError.code)
+        core.router.handlers[kinds.PRESENCE] = lambda session, message: 1 / 0
+        self.assertEqual(error_code_of(ann.reply_to(ann.send(kinds.PRESENCE, "c"))), errors.InternalError.code)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertIsNone(error_code_of(ann.reply_to(ann.send(kinds.SUBSCRIBE, "c"))))

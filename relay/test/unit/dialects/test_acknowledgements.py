@@ -269,7 +269,8 @@ class AcknowledgementTests(SynchronousTestCase):
         counts = []
         peers = SimpleNamespace(send_event=lambda *args, count: counts.append(count))
 
-        def forward(distributor, realm, event, request, publisher, *args, **options):
+        def forward(distributor, realm, events, requests, publisher, *args, **options):
+            event, request = events.first, requests.first
             publish_remote(SimpleNamespace(remote_nodes=peers), realm, event, request, False, publisher, None)
 
         self.patch(Distributor, "distribute", forward)
@@ -295,7 +296,9 @@ class AcknowledgementTests(SynchronousTestCase):
     def test_message_that_hooks_see_lacks_the_flag_unless_its_client_has_set_it(self):
         flags = []
         self.patch(
-            Distributor, "distribute", lambda _, realm, event, request, *args, **options: flags.append(request.flags)
+            Distributor,
+            "distribute",
+            lambda _, realm, events, requests, *args, **options: flags.append(requests.first.flags),
         )
         for send in (wamp, centrifuge, teleport_call):
             self.outcome(send, None)
@@ -304,8 +307,8 @@ class AcknowledgementTests(SynchronousTestCase):
     def outcome_if_not_handed_on(self, send):
         """Return what the client is told if its publication cannot be passed to another node."""
 
-        def lose(distributor, realm, event, request, publisher, *args, **options):
-            make_reply_callback(publisher, request, None, 0)(DeliveryTally(error=NotHandedOn()))
+        def lose(distributor, realm, events, requests, publisher, *args, **options):
+            make_reply_callback(publisher, requests.first, None, 0)(DeliveryTally(error=NotHandedOn()))
 
         self.patch(Distributor, "distribute", lose)
         return self.outcome(send, None)

@@ -30,7 +30,7 @@ class CycleTests(StoredSessionCase):
         self.subscribe_and_disconnect("ann", node=1)
         self.listeners[-1].door.transports.clear()  # The harness keeps closed connections too.
         (session,) = self.all.cores[1].hub.sessions.values()
-        return weakref.ref(session)
+        return weakref.ref(session.weak_key)
 
     def wait_until_freed(self, session_ref):
         """The collector is off, but a timer refers to the session for the length of the resume window."""

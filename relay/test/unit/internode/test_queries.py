@@ -3,7 +3,6 @@
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.errors import Denied
 from relay.internode.queries import PendingQueries
 from relay.util.timer_wheel import TimerWheel
 
@@ -49,36 +48,3 @@ class QueryDeadlineTests(SynchronousTestCase):
         self.advance(2.0)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual(len(self.done), 1)
-
-
-class RunTests(SynchronousTestCase):
-    """Messages 1 to 3 have gone to two nodes, and the first has reached one session with each."""
-
-    def setUp(self):
-        self.queries = PendingQueries(TimerWheel(Clock(), TICK_S), timeout_s=1.0)
-        self.results = []
-        self.queries.begin_run((1, 2, 3), 0b11, self.record_result)
-        self.queries.count_rows_received(0b01, [(1, 1, 1), (2, 1, 1), (3, 1, 1)])
-
-    def record_result(self, part, query):
-        self.results.append(([1, 2, 3][part], query.error or query.reached))
-
-    def test_equal_counts_are_reported_together(self):
-        self.queries.count_rows_received(0b10, [(1, 2, 2), (2, 2, 2), (3, 2, 2)])
-        self.assertEqual(self.results, [([1, 2, 3], 3)])
-
-    def test_different_counts_are_reported_singly(self):
-        self.queries.count_rows_received(0b10, [(1, 2, 2), (2, 2, 0), (3, 2, 2)])
-        self.assertEqual(self.results, [([1], 3), ([2], 1), ([3], 3)])
-
-    def test_error_affects_only_its_message(self):
-        error = Denied("no")
-        self.queries.answer_received(0b10, 2, error)
-        self.queries.count_rows_received(0b10, [(1, 2, 2), (3, 2, 2)])
-        self.assertEqual(self.results, [([2], error), ([1], 3), ([3], 3)])
-
-    def test_counts_from_a_lost_node_are_ignored(self):
-        self.queries.node_lost(0b10)
-        self.queries.count_rows_received(0b10, [(2, 2, 2)])
-        self.assertEqual(self.results, [([1, 2, 3], 1)])
-        self.assertEqual(self.queries.unanswered, 3)

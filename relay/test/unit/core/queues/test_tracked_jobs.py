@@ -21,6 +21,7 @@ from relay.node.deployment import choose_deployment
 from relay.redis.state.keyspace import partition_of
 from relay.redis.state.queues import PARTITIONS
 from relay.test.support.fixtures.budgets import with_budget
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.job_case import DAY_S, EPOCH_S, RULE, JobCase
 from relay.test.support.fixtures.queue import QueueCore
 from relay.util.redaction import redact
@@ -309,7 +310,8 @@ class AccessTests(TrackedCase):
         self.assertNotIn(job.key, redact(f'["{job}"]'))
 
     def test_authorizer_is_not_asked_about_a_handle(self):
-        self.assertEqual(access_requests_of(None, Message(kinds.QUEUE_KIND, "$job")), ())
+        session = Core().connect("ann").connection.session
+        self.assertEqual(access_requests_of(session, Message(kinds.QUEUE_KIND, "$job")), ())
 
 
 class ProgressTests(TrackedCase):
