@@ -244,10 +244,16 @@ COMPILED_MODULES = frozenset(
 FUZZER_SUFFIXES = ("_fuzz", "_garbage", "_spoofed")
 """With ``--partly-compiled``, those directories and modules run compiled, and so do the modules with these suffixes."""
 NEVER_COMPILED = {
+    "test_acknowledgements.AcknowledgementTests": "It patches a method.",
+    "test_admin_fanout.MissingTests.test_exception_loses_only_one_nodes_reply": "It replaces a table with None.",
     "test_backend_publisher.OrderTests.test_large_audience_ends_the_batch": "It patches a constant.",
     "test_backend_publisher.OrderTests.test_publications_that_follow_each_other_are_not_divided": (
         "It patches a constant."
     ),
+    "test_backlog_budgets": "It patches a function, so that a fake peer takes streamed calls.",
+    "test_reference.ReferenceTests.test_pages_are_current": "It reads the source of classes.",
+    "test_transport_table.RowTests.test_http": "It patches a constructor.",
+    "test_upgrade.UpgradeTests": "It patches a method.",
 }
 """The modules, classes and tests that run uncompiled even with ``--compiled``, each with its reason.
 

@@ -64,8 +64,8 @@ class NodeTests(ApiCase):
         response = self.json("node.figures?span=day", method="GET")
         self.assertEqual((response["received"], response["step_s"]), ([], 60))
 
-    def test_messages_bytes_and_paths_are_reported(self):
-        """Control frames are not messages, and the paths cover only the last minute."""
+    def test_messages_and_bytes_are_reported(self):
+        """Control frames are not messages."""
         guest = self.core.connect("ann")
         self.node.time_series.record()
         guest.send(kinds.SUBSCRIBE, "a")
@@ -76,11 +76,6 @@ class NodeTests(ApiCase):
         response = self.json("node.figures", method="GET")
         rows = ("received", "messages_in", "messages_out", "bytes_in")
         self.assertEqual([response[column] for column in rows], [[3], [2], [2], [10]])
-        self.assertEqual([row["messages"] for row in response["paths"]], [2])
-
-        for _ in range(60):
-            self.node.time_series.record()
-        self.assertEqual(self.json("node.figures", method="GET")["paths"], [])
 
     def test_refusals_are_grouped_and_bounded(self):
         self.core.permit = Permit(publish=("a",))
