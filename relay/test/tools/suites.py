@@ -246,13 +246,17 @@ FUZZER_SUFFIXES = ("_fuzz", "_garbage", "_spoofed")
 NEVER_COMPILED = {
     "test_acknowledgements.AcknowledgementTests": "It patches a method.",
     "test_admin_fanout.MissingTests.test_exception_loses_only_one_nodes_reply": "It replaces a table with None.",
+    "test_ageing.SampleTests": "It inspects the attributes of objects.",
     "test_backend_publisher.OrderTests.test_large_audience_ends_the_batch": "It patches a constant.",
     "test_backend_publisher.OrderTests.test_publications_that_follow_each_other_are_not_divided": (
         "It patches a constant."
     ),
     "test_backlog_budgets": "It patches a function, so that a fake peer takes streamed calls.",
+    "test_core_history.OnDiskTests": "It patches constants and a method.",
+    "test_own_events.OwnEventTests.test_waits_for_a_sink_if_a_shared_history_delivers_first": "It patches a method.",
     "test_reference.ReferenceTests.test_pages_are_current": "It reads the source of classes.",
     "test_transport_table.RowTests.test_http": "It patches a constructor.",
+    "test_tunnel_time.OutageTests": "It has a fake session.",
     "test_upgrade.UpgradeTests": "It patches a method.",
 }
 """The modules, classes and tests that run uncompiled even with ``--compiled``, each with its reason.

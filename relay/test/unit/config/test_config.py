@@ -57,7 +57,8 @@ class StructTests(SynchronousTestCase):
             self.assertRaises(msgspec.ValidationError, msgspec.convert, {"timing": {"drain_s": value}}, Config)
 
     def test_every_setting_is_used(self):
-        packages = [path for path in SOURCES.iterdir() if path.name not in ("test", "config", "py.typed")]
+        packages = [path for path in SOURCES.iterdir() if path.name not in ("test", "config")]
+        packages = [path for path in packages if path.is_dir() or path.suffix == ".py"]
         sources = [source for path in packages for source in (path.rglob("*.py") if path.is_dir() else [path])]
         text = "\n".join(source.read_text("utf-8") for source in sources)
         words = set(re.findall(r"[.\"](\w+)", text))

@@ -10,7 +10,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.config import ChannelRule, Config, Limits, Slow
 from relay.config.auth import Permit
-from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.send_buffer import SendBuffer
@@ -159,7 +158,7 @@ class ConversationTests(SynchronousTestCase):
         answer: Deferred[Message] = Deferred()
         core = Core(before_publish=lambda session, message: answer)
         guest = core.connect("ann")
-        self.patch(Hub, "deliver", lambda *_: 1 / 0)
+        core.hub.on_delivered = lambda *_: 1 / 0
         first = guest.send(kinds.PUBLISH, "room")
         second = guest.send(kinds.SUBSCRIBE, "room")
         answer.callback(Message(kinds.PUBLISH, "room", seq=first))

@@ -48,7 +48,8 @@ class TwoListenersCase(WampLoginCase):
 class NativeTests(TwoListenersCase):
     def client(self, listener, **peer):
         client = FakeClient(self.core)
-        vars(client.peer).update(listener=listener, **peer)
+        for name, value in {"listener": listener, **peer}.items():
+            setattr(client.peer, name, value)
         return client
 
     def begin(self, key="", **hello):

@@ -13,7 +13,7 @@ from relay.store.memory.history import ChannelLog
 from relay.store.quota import OVERHEAD_BYTES
 from relay.test.support.fixtures.history import core_with_history
 from relay.wire import kinds
-from relay.wire.message import Message, Sender
+from relay.wire.message import Message
 
 SIZE = 100_000
 UNLIMITED = Retention()
@@ -61,7 +61,6 @@ class EvictionTests(SynchronousTestCase):
         for refill in (
             lambda: self.publish("a"),
             lambda: self.history.keep("r", Message(kinds.EVENT, "a"), 1, UNLIMITED),
-            lambda: self.history.keep_all("r", "a", Sender("r", "u", "s"), [b""], [0], 1),
         ):
             refill()
             self.assertEqual(len(self.offsets("a")), 1)

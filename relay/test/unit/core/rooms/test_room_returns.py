@@ -189,6 +189,6 @@ class MissedEndingTests(RoomCase):
     def test_keys_of_rooms_that_never_send_are_bounded(self):
         for number in range(LIMITS.rooms_per_session_max + 5):
             self.gateway.remember_key(self.session, Seat(**{**self.bob.seat, "room": f"game.{number}"}))
-        keys = self.gateway._seat_keys[self.session]
+        keys = self.gateway._seat_keys[self.session.weak_key]
         self.assertEqual(len(keys), LIMITS.rooms_per_session_max + 1)
         self.assertIn("game.a", keys)
