@@ -158,7 +158,11 @@ def build(target: Path, scratch: Path) -> None:
             linked_shims = pool.map(lambda shim: link(shim.name, [objects.compile(*shim.sources, [])]), shims)
             link(unit.name, sorted(unit_objects))
             list(linked_shims)  # This raises their errors.
-        shutil.copytree(staging, target, dirs_exist_ok=True, copy_function=shutil.copy)
+        # ``copytree`` would give the target the permissions of the temporary directory, which only its owner may read.
+        for library in Path(staging).rglob(f"*{suffix}"):
+            destination = target / library.relative_to(staging)
+            destination.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(library, destination)
     objects.delete_unused()
 
 

@@ -257,6 +257,7 @@ NEVER_COMPILED = {
     "test_reference.ReferenceTests.test_pages_are_current": "It reads the source of classes.",
     "test_transport_table.RowTests.test_http": "It patches a constructor.",
     "test_tunnel_time.OutageTests": "It has a fake session.",
+    "test_turns.PortionSizeTests": "It patches a constant.",
     "test_upgrade.UpgradeTests": "It patches a method.",
 }
 """The modules, classes and tests that run uncompiled even with ``--compiled``, each with its reason.
