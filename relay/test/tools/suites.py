@@ -255,6 +255,7 @@ NEVER_COMPILED = {
     "test_core_history.OnDiskTests": "It patches constants and a method.",
     "test_last_release.InterfaceTests.test_python_names_and_signatures": "It inspects Python functions.",
     "test_own_events.OwnEventTests.test_waits_for_a_sink_if_a_shared_history_delivers_first": "It patches a method.",
+    "test_pending.PendingCallTests.test_results_match_reference": "It replaces a class.",
     "test_reference.ReferenceTests.test_pages_are_current": "It reads the source of classes.",
     "test_transport_table.RowTests.test_http": "It patches a constructor.",
     "test_tunnel_time.OutageTests": "It has a fake session.",

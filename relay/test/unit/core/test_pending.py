@@ -18,6 +18,7 @@ from relay.interfaces import ILocalProvider
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
+from relay.wire.runs import alone
 
 
 class ReferenceCall(HandlerCall):
@@ -34,7 +35,7 @@ class ReferenceCall(HandlerCall):
 
     def reply(self, body: bytes, codec: int, more: bool = False, fields: Fields | None = None) -> None:
         flags = kinds.MORE if more else 0
-        self.forward_reply(Message(kinds.REPLY, "", body, codec, flags, 0, fields))
+        self.forward_reply(alone(Message(kinds.REPLY, "", body, codec, flags, 0, fields)))
 
 
 @implementer(ILocalProvider)
