@@ -10,7 +10,7 @@ import gzip
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, get_args
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
@@ -25,6 +25,7 @@ from relay.http.request import Request
 from relay.util.collection_pauses import collection_pauses
 from relay.util.process_limits import resident_bytes
 from relay.wire import kinds
+from relay.wire.loss_reasons import LossReason
 
 if TYPE_CHECKING:
     from relay.core.metrics import Metrics
@@ -117,6 +118,13 @@ class NodeCollector(Collector):
     def _collect_sessions(self, metrics: Metrics) -> Iterator[Metric]:
         admission = self._admission
         hub = admission.hub
+        dropped = CounterMetricFamily(
+            "relay_messages_dropped", "Accepted messages that were dropped, by reason.", labels=["reason"]
+        )
+        for reason in get_args(LossReason):
+            dropped.add_metric([reason], hub.losses.counts[reason])
+        yield dropped
+
         session_counts: dict[tuple[str, str], int] = {}
         queued_bytes = 0
         for connection in admission.connections:

@@ -16,6 +16,7 @@ OccurrenceName = Literal[
     "left",
     "occupied",
     "vacated",
+    "messages_dropped",
     "offline_message",
 ]
 OCCURRENCES: Final[tuple[OccurrenceName, ...]] = tuple(

@@ -40,6 +40,7 @@ Modules:
     outbox_store                  where undelivered events of webhooks and sinks are kept
     outbox_confirmation           delays an acknowledgement until those outboxes have stored the message
     metrics, system_topics        counters, and MQTT's ``$SYS`` topics
+    losses                        reports the accepted messages that the node drops
     overload                      what the node has shed or refused, for operators
     publication_counter           publication rates by channel, for operators
     idempotency, timestamps       validation helpers

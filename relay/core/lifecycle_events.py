@@ -12,6 +12,7 @@ import msgspec
 from relay.core.observers import CURRENT_TRACE
 
 OFFLINE_MESSAGE: Final = "offline_message"
+MESSAGES_DROPPED: Final = "messages_dropped"
 
 
 class InboxMessage(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -25,14 +26,16 @@ class InboxMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A change to a session, a channel's membership, or a user's presence or inbox.
+    """A change to a session, a channel's membership, or a user's presence or inbox, or a report of dropped messages.
 
     Attributes:
         event: One of ``relay.config.webhooks.OccurrenceName``.
         at: When the event happened, in Unix milliseconds.
         since: When the member joined the channel, in Unix milliseconds.
         member: The member's ID, if it differs from the session ID.
-        reason: Why the session ended.
+        reason: Why the session ended, or why messages were dropped.
+        name: The channel or queue whose messages were dropped.
+        count: How many were dropped.
         traceparent: The trace that caused the event, if tracing is enabled.
     """
 
@@ -50,6 +53,8 @@ class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     reason: str = ""
     traceparent: str = ""
     message: InboxMessage | None = None
+    name: str = ""
+    count: int = 0
 
 
 def with_current_trace(event: LifecycleEvent) -> LifecycleEvent:

@@ -26,6 +26,7 @@ from relay.dialects.shared_encoding import SharedEncoding as SharedEncoding
 from relay.errors import RelayError, RemoteProtocolError, Unsupported
 from relay.wire import kinds
 from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST
+from relay.wire.loss_reasons import LossReason
 from relay.wire.message import Message
 from relay.wire.runs import Run
 from relay.wire.size_limits import FIRST_FRAME_LIMIT
@@ -114,6 +115,9 @@ class DialectOutput(Protocol):
             kind: The frame kind that corresponds to the message.
             name: Its channel or other target, as the client wrote it.
         """
+
+    def lost(self, reason: LossReason, name: str = "") -> None:
+        """Tell the application that the protocol has dropped a message whose sender takes it for delivered."""
 
 
 class DialectScheduler(Protocol):

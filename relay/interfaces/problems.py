@@ -15,6 +15,7 @@ ProblemKind = Literal[
     "damage",
     "disk",
     "divergence",
+    "dropped",
     "duplicate-id",
     "eviction",
     "founding",

@@ -287,6 +287,7 @@ class ListenersService(NodeService, MultiService):
             context.open_connections = self._node.open_connections
         context.on_refused = refusals.origin_recorder(listener.label)
         context.on_dropped = refusals.message
+        context.on_lost = self._node[CoreService].hub.losses.report
         context.prove_address = self._node[DirectPathService].address_proofs.issue
         context.header_filter = _header_filter(config)
         context.on_cookie_issued = self._node[AuthService].cookies.cookie_replaced

@@ -165,6 +165,7 @@ class ListenerContext:
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
         on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
+        on_lost: Reports such a message if its sender is not told. See ``LossReports.report``.
         on_cookie_issued: Called for each new WAMP login cookie. See ``CookieLogins.cookie_replaced``.
         header_filter: Selects the request headers that a connection keeps for the auth webhooks and HTTP hooks.
         are_logins_backed_up: Returns whether many returning clients are waiting for their sessions from other nodes.
@@ -207,6 +208,7 @@ class ListenerContext:
     clock_lag_s: Callable[[], float] = lambda: 0.0
     on_refused: Callable[[str, str, str], None] | None = None
     on_dropped: Callable[..., None] | None = None
+    on_lost: Callable[..., None] | None = None
     on_cookie_issued: Callable[[str, LoginCookie, bytes, str], None] = lambda *arguments: None
     header_filter: HeaderFilter = attrs.field(factory=HeaderFilter)
     are_logins_backed_up: Callable[[], bool] = lambda: False

@@ -14,6 +14,7 @@ lenient_json                repairs the invalid JSON that common serializers wri
 size_limits                 the names of the limits on a message's size, for errors
 pinned_errors               the errors that clients recognize by their text
 error_cases                 the errors that a dialect tells apart from others with their code
+loss_reasons                why a node drops a message that it has accepted
 _handler_errors             prepares a handler's error for its caller
 _masked_repr                keeps credentials out of the ``repr`` of structs
 _http_hooks                 the requests and responses of HTTP hooks

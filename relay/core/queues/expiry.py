@@ -88,6 +88,5 @@ class ExpirySweep:
             queue.occupied_until_ms = items[0].expires_ms or NEVER_MS
             return
 
-        self._registry.metrics.queue_expired += queue.waiting
-        queue.counts.expired += queue.waiting
+        queue.count_expired(queue.waiting)
         queue.on_purged()

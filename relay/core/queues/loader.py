@@ -258,8 +258,7 @@ class QueueLoader:
         """
         in_memory = len(window.entries) + len(window.settling)
         if not window.skipped_delays and not window.skipped_keys and in_memory < queue.waiting:
-            self._registry.metrics.queue_expired += queue.waiting - in_memory
-            queue.counts.expired += queue.waiting - in_memory
+            queue.count_expired(queue.waiting - in_memory)
             queue.waiting = in_memory
             if not queue.dead:
                 queue.bytes = sum(entry.size for group in (window.entries, window.settling) for entry in group.values())

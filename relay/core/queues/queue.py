@@ -400,8 +400,7 @@ class Queue:
                 registry.settlement_handler.wait_for_stop(entry)
                 continue
             if 0 < entry.expires_ms <= now_ms:
-                registry.metrics.queue_expired += 1
-                self.counts.expired += 1
+                self.count_expired(1)
                 registry.settlement_handler.settle(entry, ACKED)
                 continue
 
@@ -482,6 +481,12 @@ class Queue:
         for entry in consumer.held.values():
             if entry is not None and entry.state == LEASED:
                 self.registry.wheel.add(entry, self.rule.absence_s)
+
+    def count_expired(self, count: int) -> None:
+        """Count and report messages whose time to live has ended."""
+        self.registry.metrics.queue_expired += count
+        self.counts.expired += count
+        self.registry.losses.report("expired", self.realm, self.name, count)
 
     def on_purged(self) -> None:
         """Reset the window and counts after all waiting messages were purged or have expired."""

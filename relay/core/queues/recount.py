@@ -68,7 +68,9 @@ class Recount:
         queue = self._queue
         # Add any growth of the queue during the recount. A new message may be counted twice, but that can only make the
         # result too high, never too low.
-        queue.waiting = max(0, min(queue.waiting, self._counted + max(0, queue.waiting - self._waiting_at_start)))
+        waiting = max(0, min(queue.waiting, self._counted + max(0, queue.waiting - self._waiting_at_start)))
+        queue.count_expired(queue.waiting - waiting)
+        queue.waiting = waiting
         if not queue.dead:
             queue.bytes = max(0, min(queue.bytes, self._counted_bytes + max(0, queue.bytes - self._bytes_at_start)))
         self._done()

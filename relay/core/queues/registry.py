@@ -95,6 +95,7 @@ class QueueRegistry:
         self._suspends = SuspendCounter()
         self.wheel = hub.wheel
         self.metrics = hub.metrics
+        self.losses = hub.losses
         self.counts = QueueCounts(hub)
         self.queues: dict[tuple[str, str], Queue] = {}
         self._inbox_count = 0

@@ -520,7 +520,10 @@ class SessionManager:
     # --- end ------------------------------------------------------------------------------------------------------
 
     def close(self, session: Session, reason: int, text: str = "") -> None:
-        """Close a session permanently, for example because it was kicked, replaced, expired or revoked."""
+        """Close a session permanently, for example because it was kicked, replaced, expired or revoked.
+
+        If the client has to log in again anyway, the expiry of its credentials closes only the connection.
+        """
         if session.is_in_process and reason == kinds.KICKED:
             return  # Its client would not reconnect, and the application would stay broken until a restart.
         if session.migration is not None and session.migration.intercept_close(reason, text):
@@ -528,7 +531,8 @@ class SessionManager:
         connection = self.connections.get(session)
         if connection is not None:
             connection.close(reason, text)
-        if not session.ended:
+        is_kept = reason == kinds.EXPIRED and session.is_continued_by_login
+        if not session.ended and not is_kept:
             self.end(session, f"{kinds.CLOSE_REASONS[reason][0]}: {text}", away_s_for(reason))
 
     def end(self, session: Session, text: str, away_s: float = 0.0) -> None:

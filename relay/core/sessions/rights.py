@@ -130,11 +130,16 @@ class SessionRights:
             identity = self.revalidate(session.identity)
         except errors.Unauthenticated as error:
             warning_s = self._hub.config.auth.expiry_warning_s
-            if isinstance(error, KeyReplaced) and session.peer is not None and warning_s:
-                # Treat it as an expiry, so that replacing a key does not disconnect the clients that can refresh.
+            may_refresh = session.peer is not None and warning_s > 0
+            if isinstance(error, KeyReplaced) and (may_refresh or session.is_continued_by_login):
+                # Treat it as an expiry, so that replacing a key neither disconnects the clients that can refresh, nor
+                # deletes the messages that wait for a device.
                 self._sessions.tokens.expire(session, warning_s)
+                if not may_refresh:
+                    self._sessions.close(session, kinds.EXPIRED, str(error))
+                    self._sessions.wills.cancel_waiting(session)  # The key may have been withdrawn because it leaked.
                 self._recheck_subscriptions(session)
-                return True
+                return not session.ended
             self.close(session, str(error))
             return False
 

@@ -132,14 +132,17 @@ class TokenIndex:
 
         The session expires at ``deadline``, even if this method was called late.
         """
-        request = write(kinds.REFRESH, {"expires_in_ms": int(remaining_s * 1000)})
-        if session.identity.needs_new_credential:
-            request.fields = {kinds.NEEDS_CREDENTIAL: True}
-        session.send(request)
         wheel = self._hub.wheel
         session.expiry_timer = wheel.call_later(
             max(0.0, deadline - wheel.clock.seconds()), lambda: self._close_expired(session)
         )
+        if remaining_s <= 0 and session.peer is None:
+            return  # A stored session can be restored many times after its credentials have expired.
+
+        request = write(kinds.REFRESH, {"expires_in_ms": int(remaining_s * 1000)})
+        if session.identity.needs_new_credential:
+            request.fields = {kinds.NEEDS_CREDENTIAL: True}
+        session.send(request)
         if self.on_expiring is not None:
             self.on_expiring(session)
 

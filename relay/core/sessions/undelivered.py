@@ -1,4 +1,4 @@
-"""Removes the buffered events that a returning client is not allowed to receive."""
+"""Deals with the buffered events that a client will never get: it may not receive them, or its session ends."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from relay.core.sessions.session import PLACEHOLDER_BYTES, Session, buffered_bytes
+from relay.core.sessions.spill import SpilledMessage
 from relay.core.sessions.stale_messages import PLACEHOLDER
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds
@@ -34,5 +35,18 @@ def discard_events(session: Session, is_forbidden: Callable[[str], bool]) -> Non
         message = buffered.popleft()
         if number > last_in_flight and message.kind in CHANNEL_EVENT_KINDS and is_forbidden(message.name):
             session.unacked_bytes += replacement_bytes - buffered_bytes(message)
+            if message.kind == kinds.EVENT:
+                session.hub.losses.report_for(session, "forbidden", message.name)
             message = replacement
         buffered.append(message)
+
+
+def report_undelivered(session: Session) -> None:
+    """Report the events that are dropped with a stored session, apart from those that its groups give to others."""
+    session.release_acknowledged()
+    count = 0
+    for message in session.unacked or ():
+        is_own_event = message.kind == kinds.EVENT and message.get(kinds.GROUP) is None
+        if is_own_event or isinstance(message, SpilledMessage):
+            count += 1
+    session.hub.losses.report_for(session, "session_ended", count=count)

@@ -23,6 +23,7 @@ from relay.dialects.mqtt.payload import codec_of, fields_of
 from relay.dialects.mqtt.topics import name_of
 from relay.wire import kinds
 from relay.wire.handshake import Login
+from relay.wire.loss_reasons import LossReason
 from relay.wire.message import Message
 from relay.wire.names import NAME_BYTES_MAX
 
@@ -184,6 +185,10 @@ class PreConnackBuffer:
     def rejected(self, error: RelayError, kind: int, name: str = "") -> None:
         """Record a rejected packet."""
         self._output.rejected(error, kind, name)
+
+    def lost(self, reason: LossReason, name: str = "") -> None:
+        """Report a dropped message."""
+        self._output.lost(reason, name)
 
 
 def decode_credential(data: bytes) -> str:

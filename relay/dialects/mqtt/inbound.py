@@ -417,6 +417,7 @@ class InboundPublishes:
         if self.level != V5:
             if code >= FAILURES_FROM:
                 self._warn_of_drop(code, text)
+                self.output.lost("forbidden")
             code = SUCCESS  # MQTT 3.1.1 has no rejections.
         ack = _encode_ack(PUBACK if qos == 1 else PUBREC, packet_id, code, text if self._sends_reasons else "")
         if len(self._unacknowledged) > 1 and next(iter(self._unacknowledged)) != seq:

@@ -165,6 +165,7 @@ class OutboundPublishes:
     def _report_too_large(self, encoded: EncodedPublish) -> None:
         error = LimitExceeded(f"a message was dropped, because the client accepts at most {self.bytes_max} bytes")
         self.output.rejected(error, kinds.EVENT, encoded.message.name)
+        self.output.lost("unsuitable", encoded.message.name)
 
     def _send_with_packet_id(self, packet_id: int, dup: bool, delivery: QueuedDelivery, flags: int) -> None:
         """Send with QoS 1 or 2, or resend PUBREL if the client has already sent PUBREC."""
@@ -187,6 +188,8 @@ class OutboundPublishes:
         if too_large or (remaining_s == 0 and not dup):
             if too_large:
                 self._report_too_large(encoded)
+            else:
+                self.output.lost("expired", encoded.message.name)
             encoded.discard()
             self._release_packet_id(packet_id)
             return

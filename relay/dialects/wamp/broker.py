@@ -207,12 +207,14 @@ class Broker:
         """Send an EVENT for each subscription that matches."""
         wamp = self.wamp
         if encoded.passthru_options and not wamp.supports_passthru(encoded.passthru_options):
+            wamp.line.lost("unsuitable", encoded.message.name)
             encoded.discard()
             return
         reason = wamp.decoding_error(encoded)
         if reason:
             text = f"an event of {encoded.message.name!r} was not sent to autobahn-python, which could not decode it"
             wamp.setting.warn("wamp event", f"{text}: {reason}")
+            wamp.line.lost("unsuitable", encoded.message.name)
             encoded.discard()
             return
         if encoded.message.flags & kinds.RETAINED:

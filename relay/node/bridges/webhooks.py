@@ -50,6 +50,7 @@ class WebhookService(NodeService):
     def stopService(self) -> None:
         """Stop sending. Unsent events stay in the store."""
         super().stopService()
+        self._node[CoreService].hub.losses.send_events()
         if self.webhooks is not None and self._tracker is not None:
             self._tracker.send_waiting_events()
             self.webhooks.stopService()

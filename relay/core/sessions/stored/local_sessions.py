@@ -98,6 +98,7 @@ class LocalSessions:
             if record.dialect == _REDO_RECORD:
                 redo_records.append(record)
             elif record.dialect == WILLS_ONLY or persistence.has_expired_with_wills(record):
+                persistence.report_expired(record)
                 will_records.append(record)
             else:
                 persistence.restore(record)

@@ -51,7 +51,7 @@ from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.core.sessions.stored.positions import ChannelPositions, is_durable
 from relay.core.sessions.stored.record_repair import extract_infos
 from relay.core.sessions.stored.restored_messages import RestoredMessages
-from relay.core.sessions.undelivered import FILLER
+from relay.core.sessions.undelivered import FILLER, report_undelivered
 from relay.dialects.base import DialectProtocol, PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import LimitExceeded, RelayError
@@ -707,6 +707,8 @@ class SessionPersistence:
         """Schedule the removal of an ended session from the store."""
         if session.persistent is not None:
             self._count -= 1
+            if session.ended and session.persistent.number:  # Otherwise it goes on, here or on another node.
+                report_undelivered(session)
             session.persistent.stop_tracking()
             session.persistent.write_then(session.persistent.unlink_from_session)
 
@@ -849,6 +851,11 @@ class SessionPersistence:
         except Exception:  # noqa: BLE001 - ``restore`` meets the same error, logs it and deletes the record
             return False
 
+    def report_expired(self, record: StoredSession) -> None:
+        """Report the messages of a session that has expired while its node was down."""
+        count = len(record.messages)
+        self._hub.losses.report("session_ended", record.realm, count=count, user=record.user, device=record.device)
+
     def restored_messages(self) -> RestoredMessages:
         """Return the messages of the sessions that were restored, or that migrated to this node, recently."""
         if self._restored_messages is None:
@@ -883,7 +890,8 @@ class SessionPersistence:
         # Cap at the full expiry interval, in case the system clock has gone back since the previous run.
         remaining_s = min((record.ends_ms - now_ms) / 1000, state.away_s) if record.ends_ms else state.away_s
         identity = state.identity(record)
-        if remaining_s <= 0 or (identity.expires_at is not None and identity.expires_at * 1000 <= now_ms):
+        if remaining_s <= 0:
+            self.report_expired(record)
             return None
 
         protocol_state = dialect.restored({name: value for name, value in record.parts.items() if name != CORE_PART})

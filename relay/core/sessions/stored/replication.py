@@ -474,6 +474,7 @@ class ReplicatedSessions:
 
     def _create_placeholder(self, record: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
+        self._sessions.persistence.report_expired(record)
         session = create_placeholder(self._sessions, record)
         # The record of an expired session counts as up to date, because rewriting it would drop its expiry.
         state = record.parts[CORE_PART] if record.dialect == WILLS_ONLY else encode_wills(self._sessions, session)

@@ -134,6 +134,8 @@ class TellingTests(SynchronousTestCase):
         ann = self.core.connect("ann")
         ann.send(kinds.SUBSCRIBE, "c")
         ann.disconnect()
+        self.core.hub.losses.report("expired", "default", "jobs")
+        self.core.hub.losses.send_events()
         self.turn()
         self.assertEqual({event for event, _ in self.sent_events()[0]}, set(OCCURRENCES))
 

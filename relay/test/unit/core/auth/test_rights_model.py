@@ -127,6 +127,9 @@ class RightsMachine(RuleBasedStateMachine):
         for slot, client in list(self.clients.items()):
             session = client.session
             router = self.core.router
+            if slot == DEVICE and not self.is_valid(client.token) and client.token.id not in self.revoked:
+                assert not session.ended and session.peer is None, client  # It waits for a new login.
+                continue
             if not self.is_valid(client.token):
                 assert session.ended, client
                 del self.clients[slot]
@@ -174,6 +177,9 @@ class RightsMachine(RuleBasedStateMachine):
         if before is None:
             guest.exchange(subscribe(1, *(name.replace(".", "/") for name in NAMES), options=1))
         client.held = before.held if before is not None else {("channel", name): None for name in NAMES}
+        if before is not None and not self.is_valid(before.token):
+            # While it waited, the configuration may or may not have taken subscriptions away.
+            client.held = {key: None for key in client.held if key[1] in session.subscriptions}
 
     @rule(slot=slots)
     def acquire(self, slot):
@@ -235,7 +241,7 @@ class RightsMachine(RuleBasedStateMachine):
         device = self.clients.get(DEVICE)
         self.start(self.core.wall_offset_s + self.core.now + down_s)
         self.clients = {}
-        if device is not None and self.is_valid(device.token):
+        if device is not None and device.token.id not in self.revoked:
             (device.session,) = self.core.hub.sessions.values()
             self.clients[DEVICE] = device
 

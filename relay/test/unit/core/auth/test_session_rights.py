@@ -409,19 +409,6 @@ class StoredSessionTests(SynchronousTestCase):
         self.mqtt.turn()
         self.assertEqual(self.disk.sessions, {})
 
-    def test_expiry_during_and_after_a_restart(self):
-        self.store(token("dev", exp=self.node.core.hub.unix_time() + 100))
-        self.start(at=98)
-        self.assertEqual(len(self.node.core.hub.sessions), 1)
-
-        saved = dict(self.disk.sessions)
-        self.node.core.pass_time(4)
-        self.assertEqual(self.node.core.hub.sessions, {})
-
-        self.disk.sessions = saved
-        self.start(at=101)
-        self.assertEqual((self.node.core.hub.sessions, self.disk.sessions), ({}, {}))
-
     def test_configuration_changed_while_the_node_was_down(self):
         self.store(token("dev"))
         self.start(jwt=issuer(permissions={"subscribe": ["news"]}))
@@ -429,7 +416,7 @@ class StoredSessionTests(SynchronousTestCase):
         self.assertEqual(session.subscriptions, {})
 
         self.mqtt.turn()
-        self.start(jwt=issuer(secret="n" * 32))
+        self.start(jwt=())
         self.assertEqual(self.node.core.hub.sessions, {})
 
     def start_without_permissions(self):

@@ -62,6 +62,9 @@ class NullOutput:
     def disconnect(self, reason: int, text: str) -> None:
         pass
 
+    def lost(self, reason: str, name: str = "") -> None:
+        pass
+
     def rejected(self, error: Exception, kind: int, name: str = "") -> None:
         pass
 
