@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config.types import Count, Positive, Seconds, Section
+from relay.config.types import Positive, Seconds, Section
 
 
 class StoredSessions(Section, frozen=True, kw_only=True):
@@ -24,10 +24,10 @@ class StoredSessions(Section, frozen=True, kw_only=True):
         ),
     ] = 10_485_760
     journal_bytes_max: Annotated[
-        Count,
+        Positive,
         Meta(
             description="in a cluster or with the Redis store, size of each realm's journal of recent messages for "
-            "QoS 1 and 2 subscriptions; 0: no journal, so a node failure can lose or repeat such messages"
+            "QoS 1 and 2 subscriptions"
         ),
     ] = 67_108_864
     discard_after_gap: Annotated[

@@ -43,6 +43,8 @@ log: Final = Logger(__name__)
 PAUSE_REASON: Final = "store"
 HISTORY: Final = "history"
 """The store for durable publications."""
+JOURNAL_AND_HISTORY: Final = "journal and history"
+"""The session journal, and then the channel's history. A publication that needs only one write would overtake these."""
 QUEUE: Final = "queue"
 """The store for queue messages."""
 LAST_VALUES: Final = "last values"

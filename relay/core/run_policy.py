@@ -110,9 +110,11 @@ class RunPolicy:
         rule = hub.channel_rule(name)
         if not self._is_allowed_by(rule) or hub.config.limits.realm_deliveries_per_s_max:
             return 1
+        if channels.journal.applies_to(realm.name, run.first):
+            return 1
         if rule.history is not None:
             return self._stored_publications(session, run)
-        if has_selective_subscribers(realm, name) or channels.journal.applies_to(realm.name, run.first):
+        if has_selective_subscribers(realm, name):
             return 1
         if hub.may_have_shared_subscriptions and channels.shared_subscriptions.applies_to(realm.name, name):
             return 1

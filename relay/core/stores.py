@@ -13,12 +13,9 @@ import attrs
 from relay.core.last_values.base import BaseLastValues
 from relay.core.last_values.table import LastValueTable
 from relay.interfaces import IHistory, IPresence, IQueueStore, ISessionStore
-from relay.interfaces.records import HistoryResult
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-
-ConfirmPage = Callable[[tuple[str, str], Callable[[HistoryResult], None], HistoryResult], None]
 
 
 @attrs.frozen
@@ -30,23 +27,18 @@ class HistoryStore:
         empty_epoch: The epoch of an empty history. It must differ between stores that can hold different publications.
         is_asynchronous: Whether delivery has to wait until a write has finished.
         is_in_memory: Whether the publications are in the memory of a relay process, so that batching gains nothing.
-        backs_sessions: Whether a restored persistent session reads what it has missed from this store.
         tracks_positions: Whether the store itself finds and fetches the publications that this process has missed.
         keeps_order: Returns whether the store honours ``HistoryAppend._follows``.
         accepts_forwarded: Whether to store the publications that nodes with separate stores forward to this one.
-        confirm_page: Takes a realm and channel, a callback, and a page that was read for a persistent session. It
-            passes the page to the callback once that is durable, or else a page with an error.
     """
 
     open: Callable[[], IHistory | None] = lambda: None
     empty_epoch: str = "-"
     is_asynchronous: bool = True
     is_in_memory: bool = False
-    backs_sessions: bool = False
     tracks_positions: bool = False
     keeps_order: Callable[[], bool] = lambda: False
     accepts_forwarded: bool = True
-    confirm_page: ConfirmPage = lambda key, done, page: done(page)
 
 
 @attrs.define(kw_only=True)
@@ -87,5 +79,5 @@ def local_histories(
     """Describe a process's own history stores. ``run_id`` changes at each restart, and ``disk_id`` with the disk."""
     return {
         "memory": HistoryStore(memory, f"-{run_id}", is_asynchronous=False, is_in_memory=True),
-        "durable": HistoryStore(durable, f"-{disk_id}", backs_sessions=True, keeps_order=lambda: True),
+        "durable": HistoryStore(durable, f"-{disk_id}", keeps_order=lambda: True),
     }

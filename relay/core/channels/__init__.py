@@ -16,5 +16,4 @@ replay_cache                sharing the encoded events among the recoveries of a
 purging                     deleting a history and its last value
 continuity                  keeping events of a cluster-wide history in order and without gaps
 pattern_gaps                announcing the gaps of subscriptions to patterns
-recent_channels             the cluster-wide histories that had publications recently
 """

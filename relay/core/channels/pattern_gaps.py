@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
+from relay.core.channels.event_filters import is_subscribed_to
 from relay.core.hub import PRIVATE
 from relay.core.permissions import intersect
-from relay.core.sessions.stored.positions import is_subscribed_to
 from relay.errors import Gone
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire import kinds
@@ -134,6 +134,8 @@ class PatternGaps:
     def announce(self, sessions: Iterable[Session], name: str) -> None:
         """Announce that ``sessions`` may have missed publications of the channel or pattern ``name``."""
         for session in sessions:
+            if session.persistent is not None and session.persistent.uses_journal:
+                continue
             if not self.unannounced:
                 self._hub.clock.callLater(0, self._announce_pending)  # not in the middle of a delivery or a migration
             self.unannounced[session] = name

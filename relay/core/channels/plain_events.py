@@ -9,6 +9,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Final
 
+from relay.core.journal.entries import ENTRY_FIELD
 from relay.interfaces.records import Publication
 from relay.wire import kinds
 from relay.wire.binary import HEADER_BYTES, decode_frame
@@ -27,7 +28,7 @@ def decode_plain_event(realm: str, publication: Publication, epoch: str) -> Mess
     frame = publication.frame
     name_bytes, field_bytes = _NAME_AND_FIELD_SIZES.unpack_from(frame)
     head_bytes = HEADER_BYTES + name_bytes + field_bytes
-    if head_bytes > HEAD_BYTES_MAX:
+    if head_bytes > HEAD_BYTES_MAX or (field_bytes and frame[HEADER_BYTES + name_bytes] == ENTRY_FIELD):
         return None
     head = _decode_head(realm, frame[:head_bytes])
     if head is None:

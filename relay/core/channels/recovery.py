@@ -20,7 +20,8 @@ is closed with a reason that allows reconnecting. The client then retries from i
 answer.
 
 The server also starts a recovery itself, to fill a gap in a live subscription (see ``continuity``). Such a recovery
-sends no reply, retries failed reads, and continues with the new epoch if the history was lost.
+sends no reply, retries failed reads, and continues with the new epoch if the history was lost. It is not started for a
+session that uses the session journal, and no recovery sends a session what that session reads from there.
 
 If the first missed message has outlived its own TTL, recovery is sure to succeed only while an older one is still
 stored, because a store need not distinguish an expired message from a trimmed one.
@@ -39,10 +40,10 @@ from relay.core.channels.continuity import continue_from, follows, offset_in_new
 from relay.core.channels.event_filters import has_tags, is_from, update_selective
 from relay.core.channels.histories import event_of, is_own
 from relay.core.channels.replay_cache import MEMBERS_MIN, Block, ReplayCache, split_into_blocks
+from relay.core.journal.cursor import gets_from_journal
 from relay.core.sessions.pacing import has_capacity
 from relay.core.sessions.send_buffer import LIMIT_EXEMPT
 from relay.core.sessions.session import buffered_bytes
-from relay.core.sessions.stored.positions import imported_ms_of
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.util.backoff import backoff_s
 from relay.wire import kinds
@@ -141,6 +142,7 @@ class Recovery:
         "_store",
         "_subscription",
         "_unsubscribe",
+        "_wants_last_value",
         "filling",
         "live_bytes",
     )
@@ -178,6 +180,7 @@ class Recovery:
         """The size of the buffered live events."""
         self._replied = False
         self._cancelled = False
+        self._wants_last_value = subscription.options.retained
         self.filling = False
 
     @property
@@ -237,6 +240,10 @@ class Recovery:
             else:
                 self._live_events.append((offset, event))
 
+    def skip_last_value(self) -> None:
+        """Send no last value, because the session has received a newer one from the session journal."""
+        self._wants_last_value = False
+
     def _reset_live_buffer(self, live: list[tuple[int, Message]] | None) -> None:
         """Discard the buffered live events, and use ``live`` as the new buffer. Pass None to stop buffering."""
         self._session.waiting_bytes -= self.live_bytes
@@ -261,6 +268,11 @@ class Recovery:
         return self._subscription.channel.name
 
     @property
+    def _must_continue(self) -> bool:
+        """Whether to go on after a failure, which would otherwise cost a persistent session its buffered messages."""
+        return self.filling or (self._replied and self._session.persistent is not None)
+
+    @property
     def _has_redis_epoch(self) -> bool:
         """Whether the epoch ends with the ID of a Redis primary, and so can change although the history survives."""
         return "." in self._epoch
@@ -283,7 +295,7 @@ class Recovery:
         def done(page: HistoryResult) -> None:
             if self._cancelled or self._session.ended:
                 self._read_slots.release()
-            elif page.error is not None and self.filling:
+            elif page.error is not None and self._must_continue:
                 self._reset_live_buffer(None)
                 self._read_slots.release()
                 self._read_later(RETRY_S)
@@ -372,10 +384,6 @@ class Recovery:
         self._epoch = page.epoch
         self._replied = True
         self._hub.metrics.recovered[{True: "yes", False: "no", None: "none"}[recovered]] += 1
-        stored = self._session.persistent
-        if stored is not None and stored.positions is not None:
-            stored.positions.subscribed(self._name, page.epoch, offset)
-            stored.mark_changed()
 
         if self._seq:
             epoch = page.epoch or self._histories.initial_epoch(self._policy, page)
@@ -385,7 +393,7 @@ class Recovery:
             self._session.send(reply, ahead=has_presence)
 
         retained = page.retained
-        if self._subscription.options.retained and retained is not None and retained.offset <= offset:
+        if self._wants_last_value and retained is not None and retained.offset <= offset:
             event = event_of(retained, page.epoch, int(self._hub.unix_time() * 1000))
             if event.body and self._passes_filters(event):  # an empty body deletes the last value
                 event.flags |= kinds.RETAINED
@@ -419,15 +427,6 @@ class Recovery:
             self._read_slots.release()
             self._read_slots.acquire_for(self._session, self._read_next_page)
 
-    def _position_time_ms(self) -> int:
-        """Return the time of the client's position, or 0 if it is unknown."""
-        if self._last_event_ms:
-            return self._last_event_ms
-        stored = self._session.persistent
-        if stored is None or stored.positions is None:
-            return 0
-        return stored.positions.received_ms(self._name, self._epoch)
-
     def _change_epoch(self, newer: HistoryResult) -> None:
         """Continue in a new epoch. ``newer`` has the first publication after the position's time, if there is one."""
         self._offset = offset_in_new_epoch((self._epoch, self._offset), newer)
@@ -436,10 +435,9 @@ class Recovery:
 
     def _send_page(self, page: HistoryResult) -> None:
         if page.epoch != self._epoch and (self._epoch or self._offset):
-            position_ms = self._position_time_ms()
-            if self.filling and self._has_redis_epoch and position_ms:
-                self._read(self._build_query(since_ms=position_ms + 1, limit=1), self._change_epoch)
-            elif self.filling:  # the client learns of the loss from the epoch of the next event
+            if self._must_continue and self._has_redis_epoch and self._last_event_ms:
+                self._read(self._build_query(since_ms=self._last_event_ms + 1, limit=1), self._change_epoch)
+            elif self._must_continue:  # the client learns of the loss from the epoch of the next event
                 self._epoch = ""
                 self._offset = 0
                 self._hub.clock.callLater(0, self._read_next_page)
@@ -447,22 +445,19 @@ class Recovery:
                 self._fail(errors.Unavailable("the history was lost while it was read"))
             return
 
-        # A failure would close the session, and a persistent session would then lose its buffered messages. Skip the
-        # trimmed events instead.
-        may_skip = self.filling and self._session.persistent is not None
-        imported_ms = imported_ms_of(self._session) if self.filling else 0
-        starts_with_import = bool(page.publications) and page.publications[0].at_ms < imported_ms
-        if self._offset < page.last and page.first > self._offset + 1 and not starts_with_import:
+        if self._offset < page.last and page.first > self._offset + 1:
             error = errors.Unavailable("the history was trimmed while it was read")
-            if not may_skip:
+            stored = self._session.persistent
+            if stored is None:
                 self._fail(error)
                 return
-            self._session.report_loss(error, self._name)
+            # A failure would close the session, which would lose its buffered messages. Skip the trimmed events.
+            if not stored.uses_journal:
+                self._session.report_loss(error, self._name)
 
         self._epoch = page.epoch
         missed = [publication for publication in page.publications if publication.offset > self._offset]
-        unseen = [publication for publication in missed if publication.at_ms >= imported_ms] if imported_ms else missed
-        for block in split_into_blocks(unseen):
+        for block in split_into_blocks(missed):
             self._send_block(block)
 
         if missed:
@@ -486,7 +481,7 @@ class Recovery:
 
         for publication in block:
             event = event_of(publication, self._epoch, now_ms)
-            if not is_own(event, session) and self._passes_filters(event):
+            if not is_own(event, session) and self._passes_filters(event) and not gets_from_journal(session, event):
                 self._hub.replay(session, event)
 
     def _passes_filters(self, event: Message) -> bool:
@@ -533,7 +528,7 @@ class Recovery:
         update_selective(session, subscription)
 
         for event in live:
-            if selector is None or selector.accepts(event, policy):
+            if not gets_from_journal(session, event) and (selector is None or selector.accepts(event, policy)):
                 self._hub.deliver_accepted(event, (session,), None, policy)
         self._read_slots.release()
 

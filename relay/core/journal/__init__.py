@@ -1,10 +1,13 @@
-"""The session journal, which carries MQTT's QoS 1 and 2 between nodes on channels without a history.
+"""The session journal, which carries MQTT's QoS 1 and 2 between nodes.
 
 Links between nodes can lose messages, and a session has no node while it is being taken over. A publication that a
 persistent session must receive is therefore first appended to its realm's *journal*, a hidden durable history::
 
     publish ─▶ journal ─┬─▶ read by each node ─▶ persistent sessions with a QoS 1 or 2 subscription
                         └─▶ a live copy, routed as usual ─▶ all other subscribers
+
+If the channel has a history, the publication is added to it next, together with the ID of its entry. Whatever that
+history delivers is then a live copy. Publishers on different nodes can have another order in the two.
 
 A session's position in the journal is stored together with its messages, so any node can continue from there.
 
@@ -31,6 +34,6 @@ When a node pauses or returns:
       ones. Live copies are not sent again.
     - If the store has lost its latest entries, the epoch changes, and positions move back to the last surviving entry.
       If Redis must confirm writes, only confirmed entries are delivered, so none that a session has can be lost.
-    - Channels with a history bypass the journal, and have only the guarantees of their history. A node cannot tell that
-      a history's publication is also an entry, so writing both would deliver it twice to a session with a wildcard.
+    - A node that fails between the two writes has acknowledged nothing. The idempotency key of the retry is known to
+      the journal, so only the history gets the publication again.
 """

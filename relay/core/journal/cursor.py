@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from relay.core.sessions.stored.positions import Position
+from relay.core.journal.entries import Position
 from relay.interfaces.records import _JOURNAL_PART
 from relay.wire import kinds
 
@@ -124,6 +124,15 @@ class JournalCursor:
             self.reader.unfollow(name)
         self.names = set()
         self.reader.remove(self)
+
+
+def gets_from_journal(session: Session, event: Message) -> bool:
+    """Return whether ``event`` is a live copy that the session must not receive, because it reads the entry."""
+    cursor = None if session.persistent is None else session.persistent.cursor
+    if cursor is None:
+        return False
+    entry_id = event.get(kinds._JOURNAL_ENTRY)
+    return entry_id is not None and cursor.covers(event.name, *entry_id)
 
 
 def covered_by_journal(realm: Realm, parts: Mapping[str, bytes]) -> Callable[[Message], bool]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import NamedTuple, Protocol
 
-from relay.core.sessions.stored.positions import Position
+from relay.core.journal.entries import Position
 from relay.interfaces.records import Publication
 
 

@@ -16,12 +16,12 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.channel_access import is_excluded
 from relay.core.channels.event_filters import is_from, subscribers_of
-from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, decode_entry, journal_channel, position_of
-from relay.core.sessions.stored.positions import Position
+from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, Position, decode_entry, journal_channel, position_of
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication
 from relay.util.coroutines import defer_outcome
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
+from relay.wire.audience import UNRESTRICTED
 from relay.wire.binary import frame_name
 
 if TYPE_CHECKING:
@@ -247,6 +247,8 @@ class JournalReader:
             is_echo = event.flags & kinds.NO_ECHO and is_from(event, session)
             if not is_echo and cursor.covers(event.name, epoch, entry.offset):
                 receivers.append(session)
+        if event.get(kinds.KEPT) and event.get(kinds.AUDIENCE) in UNRESTRICTED:
+            _supersede_last_values(receivers, event.name)
         if receivers:
             self._hub.deliver_accepted(event, receivers, skip=None, policy=None)
 
@@ -350,6 +352,14 @@ def is_in_epoch(position: Position, epoch: str) -> bool:
 def is_between(position: Position | None, epoch: str, first: int, last: int) -> bool:
     """Return whether a position is within an inclusive range of offsets."""
     return position is not None and first <= position.offset <= last and is_in_epoch(position, epoch)
+
+
+def _supersede_last_values(sessions: Iterable[Session], channel: str) -> None:
+    """Keep new subscriptions from getting an older last value, which their history has until its own write is done."""
+    for session in sessions:
+        subscription = session.subscriptions.get(channel)
+        if subscription is not None and subscription.recovery is not None:
+            subscription.recovery.skip_last_value()
 
 
 def _end_of_empty_page(page: HistoryResult) -> Position:

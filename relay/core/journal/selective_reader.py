@@ -19,8 +19,8 @@ from relay.core.journal.reader import JournalReader, is_between, is_in_epoch
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.journal.cursor import JournalCursor
+    from relay.core.journal.entries import Position
     from relay.core.journal.feed import JournalEnd, OpenFeed
-    from relay.core.sessions.stored.positions import Position
     from relay.interfaces import IHistory
     from relay.interfaces.records import HistoryResult, Publication
 

@@ -22,7 +22,6 @@ The application:
     read_hooks                       the channels that plugins guard, or only appear to
 
 Settings with surprising effects, which are errors if they leave the node open:
-    mqtt_histories                   memory histories that weaken MQTT's QoS in a cluster
     warnings, per_node               general warnings, and features that nodes do not share
     guards                           access rules that have no effect
     room_channels                    channels whose kept messages a later room of the same name inherits

@@ -22,7 +22,6 @@ from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings, message_size_notes
 from relay.node.checks.logouts import logout_warnings
 from relay.node.checks.missing_access import omitted_permission_warnings, refused_login_warnings
-from relay.node.checks.mqtt_histories import memory_history_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.published_directories import hidden_file_warnings
 from relay.node.checks.secrets import secret_warnings
@@ -75,8 +74,6 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in component_warnings(config):
         yield text, True
     for text in per_node_warnings(config):
-        yield text, True
-    for text in memory_history_warnings(config):
         yield text, True
     for text in memory_budget_warnings(config):
         yield text, True

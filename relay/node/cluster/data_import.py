@@ -36,7 +36,6 @@ from relay.cluster.slots.batching import COMMAND_BYTES_MAX, split_by_size
 from relay.cluster.slots.import_plan import PlannedImport, planned_imports, put_plan, unfinished_imports
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.core.queues.tracking.renumbering import MovedJobs
-from relay.core.sessions.stored import positions
 from relay.errors import RelayError
 from relay.interfaces.backup_records import (
     ROW_BYTES,
@@ -468,21 +467,11 @@ def _with_new_epochs(records: Iterable[Record], nonce: int) -> Iterator[Record]:
 
     Clients may have received messages that were stored after the backup was made, and the restored cluster would reuse
     their offsets and numbers for new messages. Each history therefore gets a new epoch (the ID within which its offsets
-    are valid), and each queue's message numbers jump ahead. The read positions of stored sessions are updated to the
-    new epochs. One pass is enough, because a backup lists sessions after all histories.
+    are valid), and each queue's message numbers jump ahead.
     """
-    histories: dict[tuple[str, str, str], tuple[str, int]] = {}
-
-    def successor(realm: str, channel: str, epoch: str) -> tuple[str, int] | None:
-        return histories.get((realm, channel, epoch))
-
     for record in records:
         if isinstance(record, HistoryRecord):
-            epoch = blake2b(f"{nonce}.{record.epoch}".encode(), digest_size=EPOCH_BYTES).hexdigest()
-            histories[record.realm, record.name, record.epoch] = epoch, record.last
-            record.epoch = epoch
-        elif isinstance(record, SessionRecord) and record.parts:
-            record.parts = positions.rebase_positions(record.parts, partial(successor, record.owner[1]))
+            record.epoch = blake2b(f"{nonce}.{record.epoch}".encode(), digest_size=EPOCH_BYTES).hexdigest()
         elif isinstance(record, QueueRecord) and not record.rows:  # only the final record has no rows
             record.last += NUMBERS_SKIPPED
         yield record

@@ -105,11 +105,9 @@ class RedisStoreDeployment(RedisDeployment):
         """Return the stores. That of the sessions needs the core, so ``RedisStateService`` attaches it afterwards."""
         history = HistoryStore(
             lambda: node[RedisStateService].history,
-            backs_sessions=True,
             tracks_positions=True,
             keeps_order=lambda: node[RedisStorageService].history.keeps_order,
             accepts_forwarded=False,
-            confirm_page=lambda key, done, page: node[RedisService].confirm_page(key, done, page),
         )
         return Stores(
             histories=dict.fromkeys(("memory", "durable", "redis"), history),

@@ -28,7 +28,6 @@ from relay.store.sqlite.tools.records import CACHE_BYTES, StoreRecords
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.key_groups import DEFAULT_GROUP
-from relay.wire.message import Message
 
 Name = tuple[str, str]
 """A realm, and a channel or queue."""
@@ -56,7 +55,6 @@ class LocalData:
         self.revocations: list[Revocation] = []
         self.keys: list[records.KeyRecord] = []
         self.key_groups: defaultdict[str, list[records.KeyRecord]] = defaultdict(list)
-        self._epochs: dict[tuple[str, Name], str] = {}
         self._paths: list[Path] = []
         self._open_files = ExitStack()
 
@@ -105,17 +103,6 @@ class LocalData:
                 latest_ms = merged.setdefault(identity, append).at_ms
         return dict(sorted(merged.items(), key=lambda item: item[1].at_ms))
 
-    def is_from_history(self, node: str, name: Name, event: Message) -> bool:
-        """Return whether the offset of ``event`` refers to a node's copy of a history, and not to a purged one."""
-        epoch = self._epochs.get((node, name))
-        if epoch is None:
-            return False
-        if event.get(kinds.EPOCH, "").partition(".")[0] == epoch:
-            return True
-        # A store that was restored from a backup has the same publications in a new epoch.
-        append = self.histories[name][node].get(event.get(kinds.OFFSET))
-        return append is not None and decode_frame(append.frame).body == event.body
-
     def _read_store(self, node: str, path: Path) -> None:
         try:
             with closing(StoreRecords(str(path), with_webhooks=True)) as store:
@@ -148,7 +135,6 @@ class LocalData:
 
     def _add_history(self, node: str, record: records.HistoryRecord) -> None:
         name = record.realm, record.name
-        self._epochs[node, name] = record.epoch
         copy = self.histories[name].setdefault(node, {})
         retention = Retention(*record.retention)
         for row in (*record.rows, record.retained):

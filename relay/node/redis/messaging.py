@@ -19,7 +19,6 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.internode.lookups import process_id_of
 from relay.interfaces import INodeTransport
 from relay.interfaces.problems import Problem
-from relay.interfaces.records import HistoryResult
 from relay.internode.peers import options_for
 from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
@@ -101,13 +100,6 @@ class RedisService(LeaderlessStatus, NodeService):
         realm_name, channel = key
         realm = self._core.hub.realms.get(realm_name)
         return realm is not None and any(session.persistent is not None for session in subscribers_of(realm, channel))
-
-    def confirm_page(self, key: ChannelKey, done: Callable[[HistoryResult], None], page: HistoryResult) -> None:
-        """Implement ``HistoryStore.confirm_page``."""
-        if self._confirmer is None:
-            done(page)
-        else:
-            self._confirmer.confirm_page(key, done, page)
 
     def _create_links(self, number: int, **options: Any) -> RedisTransport:
         """Create the transport to the other nodes. ``options`` are passed on to it."""

@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import filterfalse
 from typing import Final
 
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from relay.core.channels.event_filters import subscribers_of
+from relay.core.channels.event_filters import is_subscribed_to, subscribers_of
 from relay.core.channels.pattern_gaps import can_match
 from relay.core.hub import Hub
 from relay.core.realm import Channel
 from relay.core.sessions.session import Session
-from relay.core.sessions.stored.positions import is_subscribed_to
 from relay.errors import Denied, Gone
 from relay.interfaces.records import HistoryResult
 from relay.redis.history_catalog import RedisHistoryCatalog
@@ -155,11 +155,17 @@ class MissedChannels:
         realm = self._hub.realms.get(realm_name)
         if realm is None:
             return []
-        return [session for session in subscribers_of(realm, name) if is_subscribed_to(session, name)]
+        subscribers = (session for session in subscribers_of(realm, name) if not _uses_journal(session))
+        return [session for session in subscribers if is_subscribed_to(session, name)]
 
     def _report_to_pattern_subscribers(self, sessions: Iterable[Session], may_discard: bool = True) -> None:
         """End the sessions, because no offset reveals this loss. A stored session stays open."""
-        for session in sessions:
+        for session in filterfalse(_uses_journal, sessions):
             session.report_loss(Gone(MISSED), may_discard=may_discard)
             if session.persistent is None:
                 session.close(kinds.UNAVAILABLE, MISSED)
+
+
+def _uses_journal(session: Session) -> bool:
+    """Return whether a session gets all that it is promised from the session journal, whatever a history has lost."""
+    return session.persistent is not None and session.persistent.uses_journal

@@ -10,11 +10,10 @@ from __future__ import annotations
 
 import os
 import secrets
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 from twisted.internet.task import deferLater
@@ -26,8 +25,6 @@ from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
 from relay.core.queues.schedules import LATE_S
 from relay.core.queues.tracking.renumbering import MovedJobs
-from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
-from relay.core.sessions.stored.positions import Position, encode_positions, last_events
 from relay.errors import ConfigError, Full, NotFound, Unavailable
 from relay.interfaces.backup_records import KeyRecord, QueueRecord
 from relay.interfaces.records import (
@@ -38,7 +35,6 @@ from relay.interfaces.records import (
     Publication,
     QueuePut,
     QueueSettlement,
-    SessionChange,
     StoredSession,
 )
 from relay.keys.key_quota import with_shared_space
@@ -46,7 +42,7 @@ from relay.keys.kv.commands import Put, SetLimits, Txn
 from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv_client import KeyValueClient
 from relay.keys.shared_tables import row_key
-from relay.node.redis.local_data import Identity, LocalData, Name, identify
+from relay.node.redis.local_data import LocalData, Name, identify
 from relay.node.redis.storage import client_for, key_prefix
 from relay.redis.clock import RedisClock
 from relay.redis.history import RedisHistory
@@ -62,27 +58,12 @@ from relay.redis.state.sessions import RedisSessions
 from relay.util.blocking import run_with_reactor
 from relay.util.coroutines import as_deferred, defer_outcome
 from relay.util.reactor_interface import IReactor
-from relay.wire import kinds
-from relay.wire.binary import decode_frame
 
 BATCH: Final = 100
 POLL_S: Final = 0.05
 REPEAT_MS: Final = 86_400_000
 """When nodes may delete the idempotency keys of moved messages. While no node runs, the keys do not expire."""
 NO_NODE: Final = -1
-
-
-class _Renumbering(NamedTuple):
-    """The epoch of a history in Redis, and the old and new offsets of one node's publications, in their old order."""
-
-    epoch: str
-    old_offsets: list[int]
-    new_offsets: list[int]
-
-    def translate(self, old_offset: int) -> int:
-        """Return the new offset of the last moved publication up to ``old_offset``, or 0 if there is none."""
-        count = bisect_right(self.old_offsets, old_offset)
-        return self.new_offsets[count - 1] if count else 0
 
 
 class DataMove:
@@ -95,7 +76,6 @@ class DataMove:
         self._data = data
         self._reactor = reactor
         self._counts: Counter[str] = Counter()
-        self._renumberings: dict[tuple[str, Name], _Renumbering] = {}
 
         client = self._client = client_for(config.redis, reactor)
         clock = RedisClock()
@@ -209,9 +189,7 @@ class DataMove:
     async def _move_history(self, name: Name) -> None:
         merged = self._data.merge_history(name)
         stored = await self._read_history(name)
-        identities = identify(publication.frame for publication in stored)
-        offsets = {identity: publication.offset for identity, publication in zip(identities, stored, strict=True)}
-        for identity in offsets:
+        for identity in identify(publication.frame for publication in stored):
             merged.pop(identity, None)
         appends = list(merged.values())
         if stored and stored[0].offset > 1:  # Do not bring back what the channel's limits have removed.
@@ -226,21 +204,6 @@ class DataMove:
         for start in range(0, len(appends), BATCH):
             _raise_first_error(await _call(self._history.append, appends[start : start + BATCH]))
         self._counts["publications"] += len(appends)
-
-        offsets |= {identity: append.offset for identity, append in merged.items() if append.offset}
-        await self._record_renumberings(name, offsets)
-
-    async def _record_renumberings(self, name: Name, new_offsets: dict[Identity, int]) -> None:
-        page = await _call(self._history.read, HistoryQuery(*name, limit=1))
-        _raise_first_error([page])
-        for node, copy in self._data.histories[name].items():
-            renumbering = self._renumberings[node, name] = _Renumbering(page.epoch, [], [])
-            old_offsets = sorted(copy)
-            identities = identify(copy[offset].frame for offset in old_offsets)
-            for old_offset, identity in zip(old_offsets, identities, strict=True):
-                if identity in new_offsets:
-                    renumbering.old_offsets.append(old_offset)
-                    renumbering.new_offsets.append(new_offsets[identity])
 
     async def _read_history(self, name: Name) -> list[Publication]:
         publications: list[Publication] = []
@@ -313,10 +276,7 @@ class DataMove:
     async def _move_sessions(self) -> None:
         store = RedisSessions(self._client, self._names, self._roster, lambda holder: False, self._reactor)
         store.serve(self)
-        sessions = []
-        for node, session in self._data.sessions:
-            session.parts = {**session.parts, **self._positions_of(node, session)}
-            sessions.append(session)
+        sessions = [session for _, session in self._data.sessions]
 
         # If a device has a session on several nodes, the one that was connected last must replace the others.
         sessions.sort(key=lambda session: (not session.ends_ms, session.ends_ms))
@@ -324,32 +284,6 @@ class DataMove:
             session.number = number
             await store.write([session])
         self._counts["sessions"] += len(sessions)
-
-    def _positions_of(self, node: str, session: SessionChange) -> dict[str, bytes]:
-        """Return the parts that tell the node that adopts ``session`` where to continue in each history.
-
-        Without them, it would take the old epoch of a waiting message for a purge, and deliver the whole history again.
-        A channel in which no message is waiting is read from the time of the move.
-        """
-        assert session.owner is not None
-        _, realm, _, _ = session.owner
-        try:
-            subscriptions = decode_core_state(session.parts[CORE_PART]).subscriptions
-        except LookupError, ValueError, msgspec.DecodeError:
-            return {}  # The node that adopts an unreadable session reports it. It must not hold up the other data.
-
-        now_ms = self._now_ms()
-        positions = {}
-        for channel, event in last_events(decode_frame(frame) for _, frame in session.messages).items():
-            name = realm, channel
-            epoch = event.get(kinds.EPOCH, "")
-            offset = event.get(kinds.OFFSET)
-            if self._data.is_from_history(node, name, event):
-                renumbering = self._renumberings[node, name]
-                epoch = renumbering.epoch
-                offset = renumbering.translate(offset)
-            positions[channel] = Position(epoch, offset, now_ms)
-        return encode_positions(positions, dict.fromkeys(subscriptions, now_ms))
 
     # --- SessionHolder ------------------------------------------------------------------------------------------------
 

@@ -15,9 +15,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, journal_channel
+from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, Position, journal_channel
 from relay.core.journal.feed import FeedReceiver, JournalEnd, MatchingEntries
-from relay.core.sessions.stored.positions import Position
 from relay.errors import Unavailable
 from relay.interfaces.records import Publication
 from relay.redis import scripts

@@ -40,7 +40,6 @@ from relay.core.sessions.migration.tables import (
 )
 from relay.core.sessions.session import Session, buffered_bytes
 from relay.core.sessions.stored.grant_records import GrantRecord
-from relay.core.sessions.stored.positions import covered_by
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
@@ -399,12 +398,10 @@ class IncomingMigration:
             Those of ``buffered`` that are not duplicates.
         """
         transferred_keys = set(filter(None, map(_deduplication_key, self._transferred)))
-        was_received = covered_by(final_state.memory or {})
         is_in_journal = covered_by_journal(session.realm, final_state.memory or {})
         is_kept = [
             _deduplication_key(message) not in transferred_keys
             and continuation.includes(message)
-            and not was_received(message)
             and not is_in_journal(message)
             and presence.apply_if_new(known_members, message)
             for message in buffered

@@ -269,8 +269,7 @@ class OutgoingMigration:
         # The migration may have been cancelled, or the session closed, while this node was catching up.
         if self._done or session.ended:
             return
-        must_be_exact = self._exact or positions.has_durable_pattern(session)
-        if must_be_exact and not caught_up and not positions.are_all_known(migrations, session):
+        if self._exact and not caught_up and not positions.are_all_known(migrations, session):
             self._refuse("its node lags behind the histories")
             return
         # Race with a removal that reached the new node before the initial state did. The next attempt omits it.

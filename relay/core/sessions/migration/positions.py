@@ -6,8 +6,8 @@ ID) and the offset (the sequence number) of the last event sent. The new node sk
 has, and reads any missing events from the history (``relay.core.channels.continuity``).
 
 A pattern has no position, so it can get an event twice if the new node lags. So can a channel during a Redis failover:
-the new primary may reuse offsets, which only the time of the last event reveals, and that time is kept only for stored
-sessions.
+the new primary may reuse offsets, which only the time of the last event reveals. None of this concerns what a
+stored session is promised, which it reads from the session journal.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 
 from relay.core.channels.continuity import continue_from, follows, position_of
 from relay.wire import kinds
-from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.core.realm import Position
@@ -41,17 +40,6 @@ def are_all_known(migrations: MigrationManager, session: Session) -> bool:
         if policy is not None and (not policy.is_tracked or position_of(subscription) is None):
             return False
     return True
-
-
-def has_durable_pattern(session: Session) -> bool:
-    """Return whether a stored session follows durable histories through a pattern.
-
-    Neither its next node nor its client could notice what a lagging node had not delivered to it.
-    """
-    stored = session.persistent
-    if stored is None or stored.positions is None:
-        return False
-    return any(is_pattern(name) for name, _ in stored.positions.start_times())
 
 
 class Continuation:

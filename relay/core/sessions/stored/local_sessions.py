@@ -50,7 +50,10 @@ class LocalPersistentSession(PersistentSession):
     def _transient_needs_write(self, message: Message) -> bool:
         # The redo log would repeat a reliable event.
         is_reliable_event = message.kind == kinds.EVENT and not message.flags & kinds.UNRELIABLE
-        return is_reliable_event and self._is_from_durable_history(message)
+        if not is_reliable_event or message.get(kinds.OFFSET) is None or message.name.startswith("$"):
+            return False
+        history = self.session.hub.channel_rule(message.name).history
+        return history is not None and history.kind == "durable"
 
     def _load_stored_parts(self, parts: Mapping[str, bytes]) -> None:
         self._list_subscriptions()

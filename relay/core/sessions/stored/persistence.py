@@ -33,7 +33,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, cast, runtime_checkable
 
 import msgspec
 from twisted.logger import Logger
@@ -48,7 +48,6 @@ from relay.core.sessions.spill import SpillFile
 from relay.core.sessions.stored.change_batch import ChangeBatch
 from relay.core.sessions.stored.grant_records import GrantRecord, dump_reasons, dump_tokens
 from relay.core.sessions.stored.identity_record import IdentityRecord
-from relay.core.sessions.stored.positions import ChannelPositions, is_durable
 from relay.core.sessions.stored.record_repair import extract_infos
 from relay.core.sessions.stored.restored_messages import RestoredMessages
 from relay.core.sessions.undelivered import FILLER, report_undelivered
@@ -83,7 +82,7 @@ SPILL_RETRY_S: Final = 10.0
 CORE_PART: Final = "core"
 """The name of the part of a stored session that holds ``PersistedState``.
 
-A session is stored as several named parts. The others hold the protocol adapter's state and the channel positions.
+A session is stored as several named parts. The others hold the protocol adapter's state and the journal position.
 """
 WILLS_ONLY: Final = ""
 """The protocol name that marks a stored record which contains only wills, rather than a whole session."""
@@ -273,12 +272,11 @@ class WriteBarrier:
 class PersistentSession(ABC):
     """Tracks the unsaved changes of one persistent session. Each ``SessionBackend`` has a subclass.
 
-    The attributes from ``positions`` onwards keep their initial values unless the store is replicated.
+    The attributes from ``cursor`` onwards keep their initial values unless the store is replicated.
 
     Attributes:
         written: The number of the last frame that has been dealt with, either by storing it or by skipping it.
         away_s: How long the session waits for its client.
-        positions: The last offset that the session received in each durable channel, or None if it is not needed.
         cursor: The session's place in the session journal, or None if it does not read the journal.
         is_incomplete: Whether it has missed messages, and its client's next login is to start a new session.
         adoptable: Whether the cluster may have stored a copy of the session. If this node fails, another node can adopt
@@ -286,6 +284,9 @@ class PersistentSession(ABC):
         adopted: Whether this node adopted the session from a node that was unreachable.
         is_replacing_copy: Whether the session has migrated here, and the cluster still has its old node's copy.
     """
+
+    uses_journal: ClassVar[bool] = False
+    """Whether the journal carries all that the session is promised, so that a history's gap costs it nothing."""
 
     __slots__ = (
         "_has_core_changes",
@@ -301,7 +302,6 @@ class PersistentSession(ABC):
         "is_incomplete",
         "is_replacing_copy",
         "number",
-        "positions",
         "session",
         "written",
     )
@@ -318,7 +318,6 @@ class PersistentSession(ABC):
         self.number = number
         self.session = session
         self.written = session.sent
-        self.positions: ChannelPositions | None = None
         self.adoptable = self.adopted = False
         self.is_replacing_copy = False
         self.cursor: JournalCursor | None = None
@@ -339,8 +338,6 @@ class PersistentSession(ABC):
         """Add a frame to the resume buffer, and schedule a write if one is needed. The caller then counts the frame."""
         session = self.session
         if self._needs_write(message):
-            if self.positions is not None:
-                self.positions.received(message)
             self._append(message)
             self.mark_changed()
             return
@@ -359,9 +356,6 @@ class PersistentSession(ABC):
         if session.peer is None or is_transient is None or not is_transient(message, session.sent + 1):
             return True
         return self._transient_needs_write(message)
-
-    def _is_from_durable_history(self, event: Message) -> bool:
-        return event.fields is not None and kinds.OFFSET in event.fields and is_durable(self.session, event.name)
 
     def _append(self, message: Message) -> None:
         """Append a frame to the resume buffer, and trim the buffer if it is over its limit."""
@@ -913,7 +907,7 @@ class SessionPersistence:
         return session if self._sessions.rights.review(session, is_restored=True) else None
 
     def _restore_contents(self, session: Session, record: StoredSession, state: PersistedState, ends_ms: int) -> None:
-        """Give a restored session its subscriptions, wills and positions. The caller must review its permissions."""
+        """Give a restored session its subscriptions and wills. The caller must review its permissions."""
         unrequested = set(state.subscriptions if state.unrequested is None else state.unrequested)
         for name in state.subscriptions:
             self._router.channels.join(session, name, state.options_of(name))

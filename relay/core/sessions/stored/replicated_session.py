@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from relay.core.sessions.stored.persistence import PersistentSession
-from relay.core.sessions.stored.positions import ChannelPositions
 from relay.interfaces.records import _GENERATION_PART
 from relay.wire import kinds
 
@@ -24,7 +23,7 @@ ADOPTABLE_PART: Final = "adoptable"
 
 
 class ReplicatedPersistentSession(PersistentSession):
-    """Also stores the session's positions in durable channels and in the journal, for the node that adopts it.
+    """Also stores the session's position in the journal, for the node that adopts it.
 
     Attributes:
         generation: The value of ``_GENERATION_PART``, or 0 if the session has never changed hands.
@@ -33,24 +32,19 @@ class ReplicatedPersistentSession(PersistentSession):
 
     __slots__ = ("_replicated", "generation", "reunions_at_write")
 
-    positions: ChannelPositions
+    uses_journal = True
 
     def __init__(
         self, owner: SessionPersistence, session: Session, dialect: str, number: int, replicated: ReplicatedSessions
     ) -> None:
         super().__init__(owner, session, dialect, number)
         self._replicated = replicated
-        self.positions = ChannelPositions(session)
         self.generation = 0
         self.reunions_at_write = 0
 
     def _transient_needs_write(self, message: Message) -> bool:
         if message.kind != kinds.EVENT:
             return True  # The write stops a node that is cut off from acknowledging publications.
-        if self._is_from_durable_history(message):
-            # A gap fill would repeat a reliable event. A stored position must also follow unreliable ones, or it would
-            # drop out of the history, which counts as a loss.
-            return True
         if message.flags & kinds.UNRELIABLE:
             return False
         # An adopted copy of the session queues reliable events, and would deliver them a second time.
@@ -65,23 +59,15 @@ class ReplicatedPersistentSession(PersistentSession):
             super().announce_gap(error, may_discard=may_discard)
 
     def _load_stored_parts(self, parts: Mapping[str, bytes]) -> None:
-        self._load_parts(parts, stored=True)
-
-    def _load_parts(self, parts: Mapping[str, bytes], *, stored: bool) -> None:
-        """Load the result of ``_dump_parts``. ``stored`` is true if it comes from the store."""
-        self.positions.load(parts, stored=stored)
         self.is_incomplete = INCOMPLETE_PART in parts
         self.generation = int(parts.get(_GENERATION_PART, 0))
         self._owner.journal.update_cursor(self.session, parts)
 
     def _dump_parts(self) -> Mapping[str, bytes]:
         if self._has_core_changes:
-            self.positions.subscriptions_changed()
             self._owner.journal.update_cursor(self.session, parts={})
 
-        parts = dict(self.positions.dump())
-        if self.cursor is not None:
-            parts |= self.cursor.dump()
+        parts = {} if self.cursor is None else self.cursor.dump()
         if self.is_incomplete:
             parts[INCOMPLETE_PART] = b"1"
         if self.generation:
@@ -95,7 +81,7 @@ class ReplicatedPersistentSession(PersistentSession):
         return parts
 
     def load_from_migration(self, parts: Mapping[str, bytes]) -> None:
-        self._load_parts(parts, stored=False)
+        self._load_stored_parts(parts)
         if ADOPTABLE_PART in parts:
             self._replicated.start_replacing_copy(self)
 

@@ -8,7 +8,7 @@ When a node fails, another node *adopts* each of its persistent sessions by rest
 store. A client may reconnect before that has happened. The node that it connects to then adopts the session, and the
 client can continue it. A last-will message is never published after its client has connected again.
 
-An adopted session first receives what it missed in durable channels (``relay.core.sessions.stored.gap_fill``).
+An adopted session reads what it has missed from the session journal (``relay.core.journal``).
 
 Invariant:
     Only the node that the store names as a session's holder can change it, and a client receives output only after the
@@ -40,7 +40,6 @@ from relay.core.internode.outbound import is_replicated, may_be_copy
 from relay.core.internode.peers import Hosts
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
-from relay.core.sessions.stored.gap_fill import GapFill
 from relay.core.sessions.stored.persistence import CORE_PART, WILLS_ONLY, PersistentSession
 from relay.core.sessions.stored.replicated_session import ReplicatedPersistentSession
 from relay.core.sessions.wills.stored import create_placeholder, encode_wills
@@ -109,8 +108,6 @@ class ReplicatedSessions:
 
         for session in self._hub.sessions.values():
             if session.persistent is not None:
-                assert session.persistent.positions is not None
-                session.persistent.positions.imported_ms = int(self._hub.unix_time() * 1000)
                 session.persistent.is_in_store = False
                 session.persistent.mark_changed()
                 self._importing.add(session.persistent)
@@ -470,7 +467,6 @@ class ReplicatedSessions:
                 was_connected = not found.ends_ms
                 if was_connected and self._hub.migrations is not None:
                     self._hub.migrations.fences.fence_adopted(session)
-                GapFill(session, stored.positions, self._sessions.persistence.histories, review).start()
 
     def _create_placeholder(self, record: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -16,24 +17,18 @@ from relay.test.support.polling import holds_within, until
 
 TOPIC: Final = "latest/numbers"
 FILTER: Final = "latest/+"
-WARNING: Final = "the history of latest.* has kind: memory"
 INTERVAL_S: Final = 0.25
 
 
 class MemoryTopics(Workload):
-    """Has a subscriber with a wildcard at each site.
-
-    With the Redis store, they must get every acknowledged message. A cluster may lose those that are published during
-    a fault, but must have warned of that.
-    """
+    """Has a subscriber with a wildcard at each site. Each must get every acknowledged message, once if it has QoS 2."""
 
     async def open(self) -> None:
         self._numbers = itertools.count(1)
         self._sites: dict[str, Iterator[int]] = {}
         self._publisher = self._device("latest-publisher")
         self._subscribers = [self._device(f"latest-{site}", FILTER) for site in SITES]
-        self._may_miss = bool(self.deployment.memory_channels)
-        self._is_warned = False
+        self._received_counts = {device.name: Counter[int]() for device in self._subscribers}
 
     async def begin(self, tag: str) -> None:
         devices = [*self._subscribers, self._publisher]
@@ -41,25 +36,18 @@ class MemoryTopics(Workload):
             self._sites[device.name] = itertools.count(site)
             self.spawn(device.run())
         await until(lambda: all(device.ready for device in devices), "the devices to connect", timeout_s=WAIT_S)
-        self._is_warned = self._is_warned or any(WARNING in node.log for node in self.deployment.nodes.values())
         self._sending = self.spawn(self._send())
 
     async def end(self) -> list[str]:
         await cancel([self._sending])
         await holds_within(WAIT_S, lambda: not self._publisher.out)
-        if self._may_miss:
-            first_number = await self._publish()
-            problems = await self.converge(partial(self._check_new_messages, first_number))
-            if not self._is_warned:
-                problems.append("no node has warned of the memory history")
-            self.counts["missed"] += sum(len(self._find_missing(device)) for device in self._subscribers)
-        else:
-            problems = await self.converge(self._check_all_messages)
+        problems = await self.converge(self._check_all_messages)
 
         self.counts["acknowledged"] += len(self._publisher.acknowledged)
         self._publisher.acknowledged = []
         for device in self._subscribers:
             problems += [f"{device.name} has lost its MQTT session"] * device.sessions_lost
+            problems += self._check_repeats(device)
             device.got = []
             device.sessions_lost = 0
         return problems
@@ -68,11 +56,12 @@ class MemoryTopics(Workload):
         missing = {device.name: self._find_missing(device)[:SHOWN_MAX] for device in self._subscribers}
         return [f"{name} has not received {numbers}" for name, numbers in missing.items() if numbers]
 
-    async def _check_new_messages(self, first_number: int) -> list[str]:
-        deaf = [device for device in self._subscribers if max(dict(device.got), default=0) < first_number]
-        if deaf:
-            await self._publish()
-        return [f"{device.name} has received nothing since the repair" for device in deaf]
+    def _check_repeats(self, device: Device) -> list[str]:
+        counts = self._received_counts[device.name]
+        numbers = [number for number, _ in device.got]
+        counts.update(numbers)
+        repeated = sorted({number for number in numbers if counts[number] > 1 and qos_of(number) == 2})
+        return [f"{device.name} has received {repeated[:SHOWN_MAX]} twice with QoS 2"] if repeated else []
 
     def _find_missing(self, device: Device) -> list[int]:
         return sorted(set(self._publisher.acknowledged) - dict(device.got).keys())
@@ -83,10 +72,9 @@ class MemoryTopics(Workload):
     async def _dial(self, name: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         return await self.dial_mqtt(next(self._sites[name]))
 
-    async def _publish(self) -> int:
+    async def _publish(self) -> None:
         number = next(self._numbers)
         await self._publisher.publish(TOPIC, number, qos_of(number))
-        return number
 
     async def _send(self) -> None:
         while True:

@@ -6,8 +6,6 @@ from relay.config import ChannelHistory, ChannelRule, Config, Slow
 from relay.core import fan_out
 from relay.core.sessions.flush_backlog import FLUSHES_AT_ONCE_MAX, HALF_FULL_BYTES
 from relay.core.sessions.send_buffer import SendBuffer
-from relay.core.sessions.stored.gap_fill import GapFill
-from relay.core.sessions.stored.positions import ChannelPositions
 from relay.errors import RemoteProtocolError
 from relay.interfaces.records import Publication
 from relay.internode.codec import join_records, message_record
@@ -110,17 +108,6 @@ class HistoryBurstTests(BurstCase):
         migrations = self.core.hub.migrations
         migrations.set_catch_up(lambda done: done(True))
         migrations.catch_up(["kept"], lambda is_complete: delivered_before.extend(self.delivered()))
-        self.cluster.settle()
-        self.assertEqual(delivered_before, BODIES)
-
-    def test_adopted_session_waits_for_the_burst(self):
-        delivered_before = []
-        session = self.subscriber.connection.session
-        positions = ChannelPositions(session)
-        positions.subscribed("kept", epoch="", offset=0)
-        GapFill(session, positions, self.core.histories, lambda: delivered_before.extend(self.delivered())).start()
-        self.clock.iterate()
-        self.core.store()
         self.cluster.settle()
         self.assertEqual(delivered_before, BODIES)
 

@@ -15,7 +15,6 @@ from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
 SESSION_PRESENT = (CONNACK, 1, 0)
-NEW_SESSION = (CONNACK, 0, 0)
 
 
 class TrimmedChannelTests(StoredSessionCase):
@@ -27,8 +26,8 @@ class TrimmedChannelTests(StoredSessionCase):
         MissedChannels(self.all.cores[1].hub, catalog=None, subscriber=None).report_trimmed(("default", channel))
         return self.connected(1, "ann", clean=False).welcome
 
-    def test_subscriber_gets_a_new_session(self):
-        self.assertEqual(self.connack_after_trimming("t"), NEW_SESSION)
+    def test_subscriber_keeps_its_session_because_the_journal_has_its_messages(self):
+        self.assertEqual(self.connack_after_trimming("t"), SESSION_PRESENT)
 
     def test_other_sessions_continue(self):
         self.assertEqual(self.connack_after_trimming("other"), SESSION_PRESENT)

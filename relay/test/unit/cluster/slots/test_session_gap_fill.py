@@ -1,14 +1,11 @@
-"""Tests that a persistent MQTT session gets every durable publication exactly once, whatever happens to its node."""
+"""Tests that a persistent MQTT session gets each publication of a history once, whatever happens to its node."""
 
 from __future__ import annotations
 
-from relay.core.channels import recent_channels
 from relay.core.sessions.migration.messages import TakeoverRequest
-from relay.core.sessions.stored import positions
 from relay.core.sessions.stored.replicated_session import ReplicatedPersistentSession
 from relay.dialects.mqtt import session_state
 from relay.interfaces.backup_records import HistoryRecord, PublicationRow
-from relay.interfaces.records import StoredSession
 from relay.interfaces.slot_commands import ImportEnd, ImportRecords
 from relay.test.support.clusters.stored_session_case import PUBCOMP, PUBREC, PUBREL, Qos2Case
 from relay.test.support.fixtures.links import capture_log_lines
@@ -19,13 +16,19 @@ from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 
 
+def move_to_former_primary(session, offset):
+    """Give a session the position in the journal that it would have after a failover of Redis."""
+    cursor = session.persistent.cursor
+    cursor.own_position = cursor.position._replace(epoch=f"{cursor.position.epoch}.former", offset=offset)
+
+
 class GapFillTests(Qos2Case):
     topic = "disk/a"
 
     def setUp(self):
         super().setUp()
         for node in self.all.cores:
-            self.all.share_histories(node)
+            self.all.share_journal(node)
 
     def send_during_rebuild(self, payload):
         slot = self.all.slots.nodes[1].slots.group_for("default", "disk.a")
@@ -48,7 +51,7 @@ class GapFillTests(Qos2Case):
         self.receive(self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4", b"5"])
 
-    def test_wildcard_session_stays_on_a_lagging_node_until_that_has_caught_up(self):
+    def test_wildcard_session_misses_nothing_when_it_leaves_a_lagging_node(self):
         self.listen("disk/#")
         self.ann.lose()
         self.all.run(0.2)
@@ -96,17 +99,6 @@ class GapFillTests(Qos2Case):
         self.reconnect()
         self.assertEqual(self.delivered, [b"new"])
 
-    def test_waiting_messages_do_not_override_stored_positions(self):
-        """After a restore, the positions are in new epochs, but the waiting messages still name the old ones."""
-        self.listen("disk/a")
-        self.ann.lose()
-        self.send(b"1")
-        self.all.run(0.2)
-        (session,) = [session for session in self.all.cores[1].hub.sessions.values() if session.persistent is not None]
-        parts = positions.rebase_positions(session.persistent.dump_for_migration(), lambda channel, epoch: ("new", 1))
-        session.persistent.load_record(StoredSession(1, "mqtt", "", "", "", 1, parts, []), 60, 1)
-        self.assertEqual([position[:2] for _, position in session.persistent.positions], [("new", 1)])
-
     def test_session_survives_the_rebuild_of_its_nodes_replica(self):
         """The copy that replaces the replica produces no events, and the session has messages waiting."""
         self.listen("disk/a")
@@ -128,10 +120,7 @@ class GapFillTests(Qos2Case):
         self.reconnect(1)
         self.assertEqual(self.delivered, [b"1"])
 
-    def assert_operator_is_told(self, lines):
-        self.assertIn("that of 'ann', may have missed publications of 'disk.**'", "".join(lines))
-
-    def test_gap_of_a_wildcard_in_a_rebuild_is_logged_and_costs_no_stored_message(self):
+    def test_wildcard_misses_nothing_in_a_rebuild(self):
         lines = capture_log_lines(self)
         self.listen("disk/#")
         self.ann.lose()
@@ -139,24 +128,22 @@ class GapFillTests(Qos2Case):
         self.all.run(0.1)
 
         self.send_during_rebuild(b"2")
-        self.assert_operator_is_told(lines)
         self.reconnect(1)
-        self.assertEqual(self.delivered, [b"1"])
+        self.assertEqual(self.delivered, [b"1", b"2"])
+        self.assertNotIn("may have missed", "".join(lines))
 
-    def test_takeover_beyond_the_remembered_channels_is_logged_and_costs_no_stored_message(self):
-        lines = capture_log_lines(self)
-        self.patch(recent_channels, "GENERATION_MAX", 1)
+    def test_wildcard_gets_a_new_channel_after_two_crashes(self):
+        """The node that adopts the session has started after the publication, so it has never seen the channel."""
         self.listen("disk/#")
-        self.ann.lose()
-        self.send(b"1")
-        self.all.run(0.1)
-
+        for adopter in self.all.orphans.values():
+            self.patch(adopter, "_check_holders", lambda slot, holders: None)
         self.all.kill(1)
-        for name in "bcd":
-            self.send(name.encode(), topic=f"disk/{name}")
-        self.reconnect()
-        self.assertEqual(sorted(self.delivered), [b"1", b"c", b"d"])
-        self.assert_operator_is_told(lines)
+        self.send(b"1", topic="disk/new")
+        self.all.kill(3)
+        self.all.restart(3)
+        self.all.share_journal(3)
+        self.reconnect(3)
+        self.assertEqual(self.delivered, [b"1"])
 
     def test_complete_takeover_of_a_wildcard_is_not_logged(self):
         lines = capture_log_lines(self)
@@ -230,9 +217,7 @@ class GapFillTests(Qos2Case):
         self.reconnect()
         self.assertEqual(sorted(self.delivered), [b"a1", b"a2", b"b2", b"c2"])
 
-    def test_evicted_positions_cause_neither_loss_nor_duplicates(self):
-        self.patch(positions, "BUCKETS", 1)
-        self.patch(positions, "BUCKET_CHANNELS_MAX", 1)
+    def test_many_channels_cause_neither_loss_nor_duplicates(self):
         self.listen("disk/+")
         for name in "abcdef":
             self.send(name.encode(), topic=f"disk/{name}")
@@ -255,15 +240,14 @@ class GapFillTests(Qos2Case):
         self.reconnect()
         self.assertEqual(self.delivered, [b"1", b"2"])
 
-    def test_positions_migrate_with_the_session(self):
+    def test_position_migrates_with_the_session(self):
         self.listen("disk/#")
         self.send(b"1")
         self.receive(self.exchange(self.ann))
         self.ann.lose()
         self.reconnect(3)
         self.all.run(0.5)
-        (session,) = [session for session in self.all.cores[3].hub.sessions.values() if session.device == "ann"]
-        self.assertEqual([(name, position.offset) for name, position in session.persistent.positions], [("disk.a", 1)])
+        self.assertEqual(self.holders("ann"), [3])
 
         self.all.kill(3)
         self.send(b"2")
@@ -285,7 +269,8 @@ class GapFillTests(Qos2Case):
         self.all.until(lambda: any(session.subscriptions for session in core.hub.sessions.values()))
 
         self.all.slots.nodes[3].on_delivered = deliver
-        core.histories.deliver_shared(*late.pop())
+        for publication in late:
+            core.histories.deliver_shared(*publication)
         _, *packets = self.all.until(self.ann.receive)
         self.receive(packets + self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1"])
@@ -322,7 +307,7 @@ class GapFillTests(Qos2Case):
         self.reconnect(3)
 
         self.all.restart(1)
-        self.all.share_histories(1)
+        self.all.share_journal(1)
         self.all.kill(3)
         self.send(b"2")
         self.reconnect(1)
@@ -356,25 +341,23 @@ class GapFillTests(Qos2Case):
 
 
 class NewPrimaryTests(Qos2Case):
-    """Ann's stored position has another suffix in its epoch than the history, as after a failover of Redis."""
+    """Ann's stored position has another suffix in its epoch than the journal, as after a failover of Redis."""
 
     topic = "disk/a"
 
     def setUp(self):
         super().setUp()
         for node in self.all.cores:
-            self.all.share_histories(node)
+            self.all.share_journal(node)
 
     def receive_two_and_fail_over(self, topic_filter, lost_count=0):
-        """Kill Ann's node, with her position ``lost_count`` publications beyond the history's end."""
+        """Kill Ann's node, with her position ``lost_count`` publications beyond the journal's end."""
         self.listen(topic_filter)
         self.send(b"1", b"2")
         self.receive(self.exchange(self.ann))
 
         (session,) = [session for session in self.all.cores[1].hub.sessions.values() if session.device == "ann"]
-        ((channel, position),) = session.persistent.positions
-        fields = {kinds.EPOCH: f"{position.epoch}.former", kinds.OFFSET: position.offset + lost_count}
-        session.persistent.positions.received(Message(kinds.EVENT, channel, fields=fields))
+        move_to_former_primary(session, offset=2 + lost_count)
         session.persistent.mark_changed()
         self.all.run(0.2)
         self.all.kill(1)
@@ -413,7 +396,7 @@ class NewPrimaryMigrationTests(Qos2Case):
     def setUp(self):
         super().setUp()
         for node in self.all.cores:
-            self.all.share_histories(node)
+            self.all.share_journal(node)
         self.listen("disk/a")
         self.send(b"1", b"2")
         self.receive(self.exchange(self.ann))
@@ -422,13 +405,11 @@ class NewPrimaryMigrationTests(Qos2Case):
         """Leave Ann at ``offset`` of the former primary, and stop her node's live events."""
         hub = self.all.cores[1].hub
         (session,) = [session for session in hub.sessions.values() if session.device == "ann"]
-        ((channel, position),) = session.persistent.positions
-        fields = {kinds.EPOCH: f"{position.epoch}.former", kinds.OFFSET: offset}
-        session.persistent.positions.received(Message(kinds.EVENT, channel, fields=fields))
-        for event in positions.last_events(session.unacked).values():
-            event.fields.update(fields)
-        session.subscriptions[channel].epoch = fields[kinds.EPOCH]
-        session.subscriptions[channel].seen_offset = offset
+        move_to_former_primary(session, offset)
+        subscription = session.subscriptions["disk.a"]
+        epoch, _ = subscription.channel.position
+        subscription.epoch = f"{epoch}.former"
+        subscription.seen_offset = offset
 
         self.all.slots.nodes[1].on_delivered.clear()
         hub.migrations.set_catch_up(lambda then: then(False))
@@ -488,7 +469,7 @@ class ImportTests(Qos2Case):
 
         self.begin(own={1: disk})
         for node in self.all.cores:
-            self.all.share_histories(node)
+            self.all.share_journal(node)
         self.all.until(lambda: not disk.sessions)
         self.connected(1, "ann", clean=False).lose()  # This renews the expiry, because the nodes' clocks have been set.
 

@@ -3,8 +3,6 @@
 from msgspec import structs
 from twisted.logger import capturedLogs, formatEvent
 
-from relay.config import ChannelRule
-from relay.config.history import ChannelHistory
 from relay.config.sessions import StoredSessions
 from relay.core.hub import error_message
 from relay.core.journal import filters, reader
@@ -48,30 +46,6 @@ class JournalCase(Qos2Case):
         _, is_present, return_code = self.connected(node, "ann", clean=False).welcome
         self.assertEqual(return_code, 0)
         return bool(is_present)
-
-
-class MemoryHistoryTests(JournalCase):
-    def warned_patterns(self, *filters):
-        rules = [
-            ChannelRule(pattern=pattern, history=ChannelHistory()) for pattern in ("lobby.*", "unused.*", "all.**")
-        ]
-        rules.insert(0, ChannelRule(pattern="all.plain.**"))
-        hub = self.all.cores[1].hub
-        hub.reconfigure(structs.replace(hub.config, channels=tuple(rules)))
-        self.all.cores[1].router.channels.journal.warns_of_memory_histories = True
-        with capturedLogs() as events:
-            for topic_filter in filters:
-                self.listen(topic_filter)
-        return [event["pattern"] for event in events if "effect" in event]
-
-    def test_subscription_is_warned_of_once(self):
-        self.assertEqual(self.warned_patterns("lobby/a", "lobby/b"), ["lobby.*"])
-
-    def test_wildcard_is_warned_of(self):
-        self.assertEqual(self.warned_patterns("lobby/+"), ["lobby.*"])
-
-    def test_wildcard_within_an_earlier_rule_is_not_warned_of(self):
-        self.assertEqual(self.warned_patterns("all/plain/+"), [])
 
 
 class DeliveryTests(JournalCase):
@@ -453,14 +427,6 @@ class FilterTests(JournalCase):
         self.listen("plain/a")
         self.exchange(self.bob, publish("plain/a", b"x"))
         self.assertEqual([packet.payload for packet in self.ann.receive()], [b"x"])
-        self.assertEqual(self.read_journal().last, 0)
-
-    def test_journal_can_be_turned_off(self):
-        self.listen("plain/a")
-        self.configure(journal_bytes_max=0)
-        self.send(b"1")
-        self.receive(self.exchange(self.ann))
-        self.assertEqual(self.delivered, [b"1"])
         self.assertEqual(self.read_journal().last, 0)
 
     def test_only_unneeded_filters_are_deleted(self):
