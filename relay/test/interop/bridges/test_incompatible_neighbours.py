@@ -225,6 +225,8 @@ class StoreTests(NeighbourCase):
         old = self.old_node(self.settings).start()
         request(old, lambda client: client.publish("kept.early", "stored"))
         request(old, lambda client: client.enqueue("jobs", "waiting"))
+        # A node stores the limits of its keys some time after it has become ready. That is its last write.
+        old.wait_until(lambda: self.redis.call("EXISTS", "relay:0:{keys}:log"))
         return old
 
     def stored_format(self):
