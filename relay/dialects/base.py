@@ -348,6 +348,10 @@ class DialectProtocol:
         """
         return True
 
+    def accepts_gaps(self) -> bool:
+        """Return whether the client has asked only for delivery at most once. If not, a gap ends its session."""
+        return False
+
     def recall(self, memory: SessionState | None) -> SessionState | None:
         """Start or resume a session. Called before the welcome.
 

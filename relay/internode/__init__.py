@@ -23,7 +23,7 @@ State:
 
 When a node pauses or returns:
     - Its peers stop sending to it when it is lost (``peers``). Pending calls fail, and counts report it as unsure.
-      Plain messages are not kept for it, and its subscribers are not told what they have missed.
+      Plain messages are not kept for it, and its subscribers are told of the gap when it returns.
     - Its users and members stay visible for ``forget_s``, and are then reported as gone.
     - When it returns, both sides exchange their interest and fetch the watched member lists again. Meanwhile, each side
       may have accepted the same device or exclusive provider; ``MessageExchange.peer_ready`` keeps one.
@@ -46,8 +46,7 @@ When a node pauses or returns:
 ``presence_resync``     Fetches those members again if events may have been missed.
 ``device_claims``       Limits each device to one session across all nodes.
 ``peers``               Tracks the peer nodes and their links, and detects when a peer is lost.
-``reachability``        Tells whether a message can reach all nodes, and confirms that it has.
-``link_gaps``           Tracks when a node may have missed publications.
+``reachability``        Tells whether messages reach all nodes, and when this node may have missed some.
 ``worker_transport``    Lets the worker processes of all nodes reach each other over the links between nodes.
 ``remote_history``      Lets processes use a channel history that another process hosts.
 ``history_fanout``      Forwards newly stored publications from the hosting process to the other workers.

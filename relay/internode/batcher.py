@@ -250,4 +250,5 @@ class RecordBatcher:
             self._refused_mask |= peer.interest.bit
         if not accepted and peer.interest_cursor is not None:
             # The link is overfull or lost. The frame may have contained interest changes, so resend them.
+            peer.has_missed = True
             peer.interest_cursor = InterestCursor(self._interest, self._interest.boot, peer.acked_version)

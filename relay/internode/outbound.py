@@ -264,6 +264,7 @@ class RemoteNodes:
                 send(peer, record)
             else:
                 peer.dropped += 1
+                peer.has_missed = True
                 is_dropped = True
                 if number:
                     # Not at once: ``done`` must not run before the caller knows that it has to wait for it.

@@ -129,6 +129,7 @@ class PeerNode:
         "dropped",
         "frame_bytes_max",
         "has_backlog",
+        "has_missed",
         "has_sent_interest",
         "info",
         "interest",
@@ -173,6 +174,7 @@ class PeerNode:
         self.saved_latest_events: dict[tuple[str, bytes, str | None], bytes] = {}
         self.sent = 0
         self.dropped = 0  # Messages that did not fit.
+        self.has_missed = False  # It may have missed messages, and has not been told (see ``reachability``).
         self.frame_bytes_max = BATCH_BYTES_MAX
 
     @property

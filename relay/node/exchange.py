@@ -10,13 +10,13 @@ import attrs
 
 from relay.core.collaborators import HubCollaborators
 from relay.core.internode.inbound import LocalNode
-from relay.core.internode.interfaces import ISynchronizedTables
+from relay.core.internode.interfaces import HistoryGaps, ISynchronizedTables
 from relay.core.internode.lookups import SharedNameTable
+from relay.core.internode.missed_messages import MissedMessages
 from relay.core.lifecycle_subjects import SubjectFinder
 from relay.core.sessions.remote_counts import RemoteSessionCounts
 from relay.interfaces import INodeTransport
 from relay.internode.exchange import MessageExchange
-from relay.internode.link_gaps import LinkGaps
 from relay.internode.lookups.exchange import LookupExchange
 from relay.internode.peers import MessageOptions
 from relay.internode.reachability import PeerReachability
@@ -37,6 +37,7 @@ class NodeConnector:
         features: Feature names to announce to clients in the handshake response (welcome).
         name_table: If given, users and channels are looked up there instead of being announced to all nodes.
         is_cut_off: Returns whether this node has lost the server or the majority through which it knows the others.
+        is_mesh: Whether there is no such server or majority.
     """
 
     def __init__(
@@ -50,9 +51,10 @@ class NodeConnector:
         features: tuple[str, ...] = (),
         name_table: SharedNameTable | None = None,
         is_cut_off: Callable[[], bool] = lambda: False,
+        is_mesh: bool = False,
     ) -> None:
         core = node[CoreService]
-        hub = self._hub = core.hub
+        hub = core.hub
         local = LocalNode(hub, core.router, core.sessions, core.prefix)
         self.migrations = local.migrations
         self.migrations.has_only_siblings = not has_other_nodes(node.config)
@@ -83,18 +85,16 @@ class NodeConnector:
         core.router.channels.journal.filters.serve(self._requests)
         SubjectFinder(hub, core.router.presence).serve(self._requests)
         self._session_counts = RemoteSessionCounts(hub, self._requests, self.exchange.announcer.hold_user)
-        self._history_gaps: LinkGaps | None = None
+        missed_messages = MissedMessages(hub, core.router)
         self._reachability = PeerReachability(
-            self.exchange, self._requests, node.reactor, is_cut_off, self._peer_departing
+            self.exchange, node.reactor, hub.unix_time, is_cut_off, missed_messages.report, is_mesh
         )
-
-    def _peer_departing(self, node: int) -> None:
-        if self._history_gaps is not None:
-            self._history_gaps.peer_departing(node)
+        self._history_gaps: HistoryGaps | None = None
 
     def track_history_gaps(self) -> None:
         """Record when this node may have missed publications. Call this if each node stores its own copy of them."""
-        self._history_gaps = LinkGaps(self.exchange, self._requests, self._hub.unix_time, node_id_of_prefix)
+        self._reachability.track_publishers(node_id_of_prefix)
+        self._history_gaps = self._reachability
 
     def extend(self, collaborators: HubCollaborators) -> HubCollaborators:
         """Return ``collaborators``, the core's dependencies, extended with the objects that reach the other nodes."""

@@ -1,9 +1,7 @@
 """Announces that the subscribers of a pattern have missed publications of a history that several processes share.
 
-A pattern has no position from which a gap could be filled, as ``continuity`` does for a channel. The gap is announced:
-
-    an ordinary session     ends with ``unavailable``, once its client has been sent what was waiting for it
-    a persistent session    continues, and the operator is told, because a new session would lose the stored messages
+A pattern has no position from which a gap could be filled, as ``continuity`` does for a channel. Its subscribers get a
+notice instead (``relay.core.sessions.gap_notices``).
 
 Most gaps are reported by the code that causes them, such as the rebuild of a replica. ``PatternGaps.advance`` finds the
 others, by comparing each publication with the previous one of its channel. It reads no history.
@@ -14,14 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from twisted.logger import Logger
-
 from relay.core.channels.event_filters import is_subscribed_to
 from relay.core.hub import PRIVATE
 from relay.core.permissions import intersect
-from relay.errors import Gone
-from relay.util.log_throttle import LogThrottle, suppressed_suffix
-from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -29,14 +22,8 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces.records import Publication
 
-log = Logger()
-
 RECENT_MAX: Final = 10_000
 """The number of channels whose latest publication is remembered. The table is cleared when it is full."""
-POLL_S: Final = 0.25
-"""The interval between checks of whether the client of a session that is to end has returned."""
-LOG_PERIOD_S: Final = 10.0
-MISSED: Final = "a subscription to a pattern may have missed publications; read the state again"
 
 
 def can_match(pattern: str, rule_patterns: Iterable[str]) -> bool:
@@ -58,19 +45,11 @@ class _Run:
 
 
 class PatternGaps:
-    """Finds and announces the gaps of this process's subscriptions to patterns.
-
-    Attributes:
-        unannounced: The sessions whose gaps have yet to be announced, each with the channel or pattern concerned.
-    """
+    """Finds and announces the gaps of this process's subscriptions to patterns."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self.unannounced: dict[Session, str] = {}
         self._runs: dict[tuple[str, str], _Run] = {}
-        self._log_throttle = LogThrottle(hub.clock, LOG_PERIOD_S)
-
-    # --- finding gaps -------------------------------------------------------------------------------------------------
 
     def advance(self, realm_name: str, name: str, epoch: str, publication: Publication) -> bool:
         """Record a publication that is about to be delivered. Return False if it is late and must be dropped."""
@@ -86,7 +65,7 @@ class PatternGaps:
         elif epoch == run.epoch and offset <= run.last_offset:
             if offset < run.first_offset:  # It was overtaken, and no earlier offset has shown that to the clients.
                 since_ms = min(publication.at_ms, int(run.seen_s * 1000))
-                self.announce([session for session, _ in self._subscribed_before(realm_name, name, since_ms)], name)
+                self._hub.gap_notices.add(session for session, _ in self._subscribed_before(realm_name, name, since_ms))
             return False
         elif offset > 1 and self._announce_jump(realm_name, name, run) and epoch == run.epoch:
             run.last_offset = offset
@@ -103,7 +82,7 @@ class PatternGaps:
         concerns only those who had subscribed before the end of the run.
         """
         subscribed = list(self._subscribed_before(realm_name, name, int(run.seen_s * 1000)))
-        self.announce([session for session, each in subscribed if not _sees_every_offset(session, each)], name)
+        self._hub.gap_notices.add(session for session, each in subscribed if not _sees_every_offset(session, each))
         return bool(subscribed)
 
     def _subscribed_before(self, realm_name: str, name: str, time_ms: int) -> Iterator[tuple[Session, Subscription]]:
@@ -120,60 +99,14 @@ class PatternGaps:
         rules = [rule.pattern for rule in self._hub.config.channels if rule.history and rule.history.kind == kind]
         for channel in realm.channels.values():
             if channel.is_pattern and _can_match_history(channel.name, rules):
-                self.announce(channel.members, channel.name)
+                self._hub.gap_notices.add(channel.members)
 
     def report_lagging_migration(self, session: Session) -> None:
         """Announce a gap to a session that has arrived from a node that may not have delivered everything."""
         rules = [rule.pattern for rule in self._hub.config.channels if rule.history is not None]
         for name, subscription in session.subscriptions.items():
             if subscription.channel.is_pattern and _can_match_history(name, rules):
-                self.announce([session], name)
-
-    # --- announcing them ----------------------------------------------------------------------------------------------
-
-    def announce(self, sessions: Iterable[Session], name: str) -> None:
-        """Announce that ``sessions`` may have missed publications of the channel or pattern ``name``."""
-        for session in sessions:
-            if session.persistent is not None and session.persistent.uses_journal:
-                continue
-            if not self.unannounced:
-                self._hub.clock.callLater(0, self._announce_pending)  # not in the middle of a delivery or a migration
-            self.unannounced[session] = name
-            session.report_drop(Gone(MISSED), name)
-
-    def _announce_pending(self) -> None:
-        pending = self.unannounced
-        self.unannounced = {}
-        persistent = []
-        connected = []
-        for session, name in pending.items():
-            if session.ended:
-                continue
-            if session.persistent is not None:
-                persistent.append(session)
-            elif session.peer is not None and session.migration is None:
-                connected.append(session)
-            else:
-                self.unannounced[session] = name  # Its client must first get the messages that are waiting for it.
-
-        if self.unannounced:
-            self._hub.clock.callLater(POLL_S, self._announce_pending)
-        if persistent:
-            self._warn_operator(persistent, pending[persistent[0]])
-        for session in connected:
-            session.close(kinds.UNAVAILABLE, MISSED)
-
-    def _warn_operator(self, sessions: list[Session], name: str) -> None:
-        suppressed = self._log_throttle.check("missed")
-        if suppressed is not None:
-            log.warn(
-                "{count} persistent session(s), such as that of {device!r}, may have missed publications of {name!r}; "
-                "they keep their stored messages, and their clients cannot be told{more}",
-                count=len(sessions),
-                device=sessions[0].device,
-                name=name,
-                more=suppressed_suffix(suppressed),
-            )
+                self._hub.gap_notices.add([session])
 
 
 def _can_match_history(pattern: str, rule_patterns: list[str]) -> bool:

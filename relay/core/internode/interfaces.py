@@ -113,6 +113,10 @@ class Reachability(Protocol):
 
     reunion_count: int
     """How often a peer has become reachable since this process first lost one."""
+    unreachable_count: int
+    """The result of ``count_unreachable`` at the latest ``poll`` or change of a link, for the per-message path."""
+    has_published: bool
+    """Set by the core. A peer that links afterwards may have missed a publication."""
 
     def count_unreachable(self) -> int:
         """Return how many processes may have clients that a message would miss. It is at least 1 if that is unknown."""
@@ -127,7 +131,10 @@ class Reachability(Protocol):
         """Wait until all messages since ``mark`` have arrived. Raise ``Unavailable`` if some may have been lost."""
 
     def poll(self) -> None:
-        """Forget the peers that have been lost for long enough. Call this about once a second."""
+        """Forget the peers that have been lost for long enough, and tell the others of gaps. Call it once a second."""
+
+    def announce_uncounted(self) -> None:
+        """Tell the peers, once, that a crash of this process can lose publications that it has acknowledged."""
 
     def announce_departure(self) -> Deferred[None]:
         """Tell the peers that this process is stopping, and has no more clients."""

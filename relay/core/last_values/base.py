@@ -120,6 +120,10 @@ class BaseLastValues(ABC):
     def sweep(self) -> None:  # noqa: B027
         """Remove expired values. The node calls this once a second."""
 
+    async def catch_up(self) -> None:
+        """Wait until the values that this process has missed in a gap can be read here. Raises ``RelayError``."""
+        await self.completeness.confirm()
+
     def submit(self) -> None:
         """Write the pending changes to the store now."""
         if self.writer is not None:

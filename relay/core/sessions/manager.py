@@ -178,6 +178,8 @@ class SessionManager:
             raise
 
         peer = connection.peer
+        if hello.resume is not None and peer.machine is None:
+            session.report_gap()  # The session that the client has asked for is gone, with all that it had buffered.
         log.info(
             "session {id} of {user!r} in {realm} begins: {method} over {transport} ({dialect}) from {address}",
             id=session.id,

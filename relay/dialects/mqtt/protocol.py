@@ -392,6 +392,9 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
 
     # --- the session ----------------------------------------------------------------------------------------------
 
+    def accepts_gaps(self) -> bool:
+        return not self._session_state.reliable_names()
+
     def recall(self, memory: SessionState | None) -> SessionState | None:
         if isinstance(memory, MqttSessionState):
             new_state = self._session_state

@@ -93,7 +93,7 @@ class MeshService(NodeService):
             on_paths=mesh.finder.paths_changed,
         )
 
-        self._connector = NodeConnector(node, number, number, routes, options)
+        self._connector = NodeConnector(node, number, number, routes, options, is_mesh=True)
         self._connector.track_history_gaps()
         self._exchange = self._connector.exchange
         mesh.links.set_receiver(routes)

@@ -7,8 +7,7 @@ subscribes to a pattern that can match a history in Redis. A purged channel has 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
-from itertools import filterfalse
+from collections.abc import Callable
 from typing import Final
 
 from twisted.internet.task import deferLater
@@ -18,21 +17,18 @@ from relay.core.channels.event_filters import is_subscribed_to, subscribers_of
 from relay.core.channels.pattern_gaps import can_match
 from relay.core.hub import Hub
 from relay.core.realm import Channel
-from relay.core.sessions.session import Session
-from relay.errors import Denied, Gone
+from relay.errors import Denied
 from relay.interfaces.records import HistoryResult
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.history_subscriber import RETRY_S, ChannelKey, RedisHistorySubscriber
 from relay.redis.scripts import PURGED_MAX
 from relay.redis.state.poller import Poller
-from relay.wire import kinds
 
 log = Logger()
 
 BACKLOG_MAX: Final = 10_000
 POLLS_TO_NOTICE_OUTAGE: Final = 300
 """An outage is noticed well within this many polls. Unlike a number of seconds, that also holds across a pause."""
-MISSED: Final = "the node was cut off from Redis, and cannot fetch all that the session missed; read the state again"
 
 
 class MissedChannels:
@@ -86,7 +82,7 @@ class MissedChannels:
             purged = await self._catalog.find_purged(partition, subscriber.gap_start_ms(partition))
             for key, published_ms in purged.items():
                 if subscriber.has_missed(key, published_ms):
-                    self._report_purged(key)
+                    self.report_trimmed(key)
             if len(purged) >= PURGED_MAX:
                 self._report_forgotten_purges(until_ms=min(purged.values()))
         subscriber.close_gaps(gaps)
@@ -101,18 +97,12 @@ class MissedChannels:
     # --- losses -------------------------------------------------------------------------------------------------------
 
     def report_trimmed(self, key: ChannelKey) -> None:
-        """Record the loss for a channel's sessions. Clients that track offsets notice it themselves."""
-        _, name = key
-        for session in self._sessions_of(key):
-            session.report_loss(Gone(MISSED), name)
-
-    def _report_purged(self, key: ChannelKey) -> None:
-        """Record the loss, and end the ordinary sessions that no new epoch can tell of it. Stored ones continue."""
-        _, name = key
-        for session in self._sessions_of(key):
-            session.report_loss(Gone(MISSED), name, may_discard=False)
-            if session.persistent is None and name not in session.subscriptions:
-                session.close(kinds.UNAVAILABLE, MISSED)
+        """Tell the subscribers of a channel that its history no longer has what they have missed."""
+        realm_name, name = key
+        realm = self._hub.realms.get(realm_name)
+        if realm is not None:
+            sessions = subscribers_of(realm, name)
+            self._hub.gap_notices.add(session for session in sessions if is_subscribed_to(session, name))
 
     def _report_forgotten_purges(self, until_ms: int) -> None:
         """Report that unknown channels may have been purged, with publications up to the time ``until_ms``."""
@@ -124,7 +114,7 @@ class MissedChannels:
             for session, subscription in pattern.members.items()
             if subscription.since <= until_ms
         }
-        self._report_to_pattern_subscribers(sessions, may_discard=False)
+        self._hub.gap_notices.add(sessions)
 
     def check_first_page(self, key: ChannelKey, page: HistoryResult) -> None:
         """Report a loss if the channel's limits have removed publications that were missed."""
@@ -137,35 +127,10 @@ class MissedChannels:
             return  # A history of one publication is always full, and its subscribers need only the latest.
 
         if page.trimmed_ms >= subscribed_ms:
-            for session in self._sessions_of(key):
-                if name in session.subscriptions:
-                    # Its protocol may not show offsets, so the operator is told.
-                    session.report_loss(Gone(MISSED), name, may_discard=False)
-                else:
-                    self._report_to_pattern_subscribers([session])
+            self.report_trimmed(key)
 
     def report_abandoned_search(self) -> None:
         """Report a loss to all subscribers of the patterns that were being searched for."""
         if not self._is_scan_denied:
             patterns = self._history_patterns()
-            self._report_to_pattern_subscribers({session for pattern in patterns for session in pattern.members})
-
-    def _sessions_of(self, key: ChannelKey) -> list[Session]:
-        realm_name, name = key
-        realm = self._hub.realms.get(realm_name)
-        if realm is None:
-            return []
-        subscribers = (session for session in subscribers_of(realm, name) if not _uses_journal(session))
-        return [session for session in subscribers if is_subscribed_to(session, name)]
-
-    def _report_to_pattern_subscribers(self, sessions: Iterable[Session], may_discard: bool = True) -> None:
-        """End the sessions, because no offset reveals this loss. A stored session stays open."""
-        for session in filterfalse(_uses_journal, sessions):
-            session.report_loss(Gone(MISSED), may_discard=may_discard)
-            if session.persistent is None:
-                session.close(kinds.UNAVAILABLE, MISSED)
-
-
-def _uses_journal(session: Session) -> bool:
-    """Return whether a session gets all that it is promised from the session journal, whatever a history has lost."""
-    return session.persistent is not None and session.persistent.uses_journal
+            self._hub.gap_notices.add(session for pattern in patterns for session in pattern.members)

@@ -343,6 +343,9 @@ class IncomingMigration:
         session.migration = self._done = None
 
         continuation.apply(self._migrations, session, final_state.lagging or not caught_up)
+        has_subscriptions = bool(self._migrations.router.channels.names_of(session))
+        if has_subscriptions and (final_state.has_gap or self._migrations.lacks_nodes(self._markers.mask)):
+            self._hub.gap_notices.add([session])
         self._migrations.fences.fence_receiver(session, self._markers.mask)
         if final_state.announced or not self._confirmed:
             self._migrations.fences.announce(session, final_state.announced + 1)

@@ -310,6 +310,12 @@ class MigrationManager:
         """Return a bitmask of the other nodes."""
         return self.remote_nodes.find_known("-", Target(internode.ALL))
 
+    def lacks_nodes(self, marked_mask: NodeMask) -> bool:
+        """Return whether a node that is unreachable, or has sent no marker, may have messages for a session."""
+        reachability = self.hub.reachability
+        is_unreachable = reachability is not None and reachability.count_unreachable() > 0
+        return is_unreachable or bool(self.others_mask() & ~marked_mask)
+
     def has_successors(self) -> bool:
         """Return whether any other node can take over this node's sessions. This node's other workers do not count."""
         return bool(self.find_successors())

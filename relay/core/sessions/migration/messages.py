@@ -204,6 +204,7 @@ class FinalState(msgspec.Struct, frozen=True):
         seen: The members of each channel whose presence the session watches, as its client knows them.
         positions: For each subscription to a shared history, the epoch and offset of the last event sent.
         lagging: Whether the old node could not confirm that it was up to date with the shared histories.
+        has_gap: Whether the session may have missed live messages, and its client has not been told.
         announced: The number with which the session's location was last announced to all nodes (see ``fences``), or 0
             if it has never been announced.
         services: The state that each of ``Hub.migrating_services`` holds for the session.
@@ -225,6 +226,7 @@ class FinalState(msgspec.Struct, frozen=True):
     seen: dict[str, Members] = {}
     positions: dict[str, tuple[str, int]] = {}
     lagging: bool = False
+    has_gap: bool = False
     announced: int = 0
     services: dict[str, bytes] = {}
     seen_matches: dict[str, dict[str, Members]] = {}

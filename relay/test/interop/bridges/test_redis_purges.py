@@ -12,6 +12,7 @@ from relay.node.redis.missed_channels import MissedChannels
 from relay.redis.history import RedisHistory
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.history_subscriber import RedisHistorySubscriber
+from relay.test.support.clusters.reachability import count_notices
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.fixtures.redis_acls import ACL, LOGIN
@@ -29,11 +30,9 @@ class PurgeTests(RedisTestCase):
     async def follow(self, name):
         """Subscribe a client to ``name``, on a node that has connected to Redis."""
         core = QueueCore(config=Config(channels=(ChannelRule(pattern="kept.*", history=ChannelHistory()),)))
-        core.connect("ann").send(kinds.SUBSCRIBE, name)
-        (self.session,) = core.hub.sessions.values()
+        self.ann = core.connect("ann")
+        self.ann.send(kinds.SUBSCRIBE, name)
         self.core = core
-        self.losses = []
-        core.hub.on_refused = lambda session, message, error: self.losses.append(message.name)
         self.now_ms = int(core.hub.unix_time() * 1000) + 1
 
         self.redis = self.server("--user", *ACL.split())
@@ -52,6 +51,7 @@ class PurgeTests(RedisTestCase):
         self.subscriber.set_subscribed(True)
         await self.until(lambda: self.subscriber.is_live)
         await self.missed._search()
+        self.core.clock.advance(0)
 
     async def publish(self, is_received):
         self.now_ms += 1
@@ -74,7 +74,8 @@ class PurgeTests(RedisTestCase):
         await self.purge()
         await self.reconnect()
         await self.reconnect()
-        self.assertEqual((self.losses, self.session.ended), (["kept.a"], False))
+        self.core.pass_time(1)
+        self.assertEqual(count_notices(self.ann), 1)
 
     async def test_later_publication_does_not_hide_the_loss(self):
         await self.follow("kept.a")
@@ -83,53 +84,53 @@ class PurgeTests(RedisTestCase):
         await self.purge()
         await self.publish(is_received=False)
         await self.reconnect()
-        self.assertEqual(self.losses, ["kept.a"])
+        self.assertEqual(count_notices(self.ann), 1)
 
-    async def test_loss_in_a_new_channel_ends_the_session_of_a_pattern(self):
+    async def test_loss_in_a_new_channel_is_reported_to_a_pattern(self):
         await self.follow("kept.*")
         await self.publish(is_received=False)
         await self.purge()
         await self.reconnect()
-        self.assertTrue(self.session.ended)
+        self.assertEqual(count_notices(self.ann), 1)
 
     async def test_purge_of_what_was_delivered_is_no_loss(self):
         await self.follow("kept.*")
         await self.publish(is_received=True)
         await self.purge()
         await self.reconnect()
-        self.assertEqual((self.losses, self.session.ended), ([], False))
+        self.assertEqual(count_notices(self.ann), 0)
 
     async def delete_as_idle(self):
         self.now_ms += 2 * IDLE_MS
         await self.history.sweep(0)
         self.assertEqual(self.redis.call("KEYS", "*kept.a*"), [])
 
-    async def test_loss_in_a_channel_that_was_deleted_as_idle_ends_the_session_of_a_pattern(self):
+    async def test_loss_in_a_channel_that_was_deleted_as_idle_is_reported_to_a_pattern(self):
         await self.follow("kept.*")
         await self.publish(is_received=False)
         await self.delete_as_idle()
         await self.reconnect()
-        self.assertTrue(self.session.ended)
+        self.assertEqual(count_notices(self.ann), 1)
 
     async def test_idle_channel_that_was_delivered_is_no_loss(self):
         await self.follow("kept.*")
         await self.publish(is_received=True)
         await self.delete_as_idle()
         await self.reconnect()
-        self.assertEqual((self.losses, self.session.ended), ([], False))
+        self.assertEqual(count_notices(self.ann), 0)
 
     def fill_list_of_purges(self):
         self.now_ms += 1
         pairs = [(self.now_ms, f"relay:0:h:{REALM}\0other.{number}") for number in range(4096)]
         self.redis.call("ZADD", "relay:0:purged", *(word for pair in pairs for word in pair))
 
-    async def test_more_purges_than_redis_remembers_end_the_session_of_a_pattern(self):
+    async def test_more_purges_than_redis_remembers_are_reported_to_a_pattern(self):
         await self.follow("kept.*")
         await self.publish(is_received=False)
         self.fill_list_of_purges()
         await self.purge()
         await self.reconnect()
-        self.assertTrue(self.session.ended)
+        self.assertEqual(count_notices(self.ann), 1)
 
     async def test_many_purges_long_before_the_outage_are_no_loss(self):
         await self.follow("kept.*")
@@ -138,4 +139,4 @@ class PurgeTests(RedisTestCase):
         self.now_ms += 1000
         await self.missed._search()
         await self.reconnect()
-        self.assertFalse(self.session.ended)
+        self.assertEqual(count_notices(self.ann), 0)

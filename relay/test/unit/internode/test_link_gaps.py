@@ -2,26 +2,15 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.internode.link_gaps import LinkGaps
-from relay.internode.reachability import PeerReachability
-from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.reachability import ReachabilityCluster
 
 
-class GapCluster(MessageCluster):
+class GapCluster(ReachabilityCluster):
     """Node 1 and its peer. All other numbers are incarnations of that peer."""
-
-    def __init__(self):
-        self.gaps = {}
-        self.reachability = {}
-        super().__init__(nodes=2)
 
     def begin(self, node):
         super().begin(node)
-        requests = self.messages[node].requests
-        self.gaps[node] = LinkGaps(self.messages[node], requests, self.clock.seconds, lambda prefix: "peer")
-        self.reachability[node] = PeerReachability(
-            self.messages[node], requests, self.clock, lambda: False, self.gaps[node].peer_departing
-        )
+        self.cores[node].hub.reachability.track_publishers(lambda prefix: "peer")
 
 
 class LinkGapTests(SynchronousTestCase):
@@ -30,8 +19,9 @@ class LinkGapTests(SynchronousTestCase):
         self.cluster.settle(1)
 
     def can_recover_from_now(self):
-        gaps = self.cluster.gaps[1]
-        position_ms = int(self.cluster.clock.seconds() * 1000)
+        hub = self.cluster.cores[1].hub
+        gaps = hub.reachability
+        position_ms = int(hub.unix_time() * 1000)
         answers = []
         gaps.check_links(lambda: answers.append(gaps.complete_since_ms() < position_ms))
         self.cluster.settle(2)
@@ -55,12 +45,12 @@ class LinkGapTests(SynchronousTestCase):
         self.assertFalse(self.can_recover_from_now())
 
     def test_dropped_message_counts_once(self):
-        self.cluster.messages[2].peers.by_node[1].dropped += 1
+        self.cluster.messages[2].peers.by_node[1].has_missed = True
         self.assertFalse(self.can_recover_from_now())
         self.assertTrue(self.can_recover_from_now())
 
     def test_stopped_peer_is_not_missed(self):
-        self.cluster.reachability[2].announce_departure()
+        self.cluster.cores[2].hub.reachability.announce_departure()
         self.cluster.settle()
         self.cluster.kill(2)
         self.cluster.settle(60)

@@ -1,7 +1,6 @@
 """Tests when a message counts as having reached every node, and what the API and the broker sources do otherwise."""
 
 from twisted.internet.defer import Deferred
-from twisted.internet.task import LoopingCall
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
@@ -12,28 +11,9 @@ from relay.admin.schema import messages
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import KINDS, BrokerRecord
 from relay.config.bridges import Source
-from relay.internode.reachability import REJOIN_S, PeerReachability
-from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.internode.reachability import REJOIN_S
+from relay.test.support.clusters.reachability import FORGET_S, ReachabilityCluster
 from relay.wire import kinds
-
-FORGET_S = 10
-
-
-class ReachabilityCluster(MessageCluster):
-    def __init__(self, nodes=2):
-        self.is_cut_off = False
-        super().__init__(nodes, forget_s=FORGET_S, queue_bytes_max=10_000)
-
-    def begin(self, node):
-        super().begin(node)
-        core = self.cores[node]
-        requests = self.messages[node].requests
-        core.hub.reachability = PeerReachability(
-            self.messages[node], requests, self.clock, lambda: self.is_cut_off, lambda node: None
-        )
-        polls = LoopingCall(core.hub.reachability.poll)
-        polls.clock = self.clock
-        polls.start(1)
 
 
 class ReachabilityTestCase(SynchronousTestCase):
@@ -83,10 +63,10 @@ class CountTests(ReachabilityTestCase):
         self.assertEqual(self.reachability.count_unreachable(), 0)
 
     def test_peer_is_awaited_after_a_long_outage(self):
-        self.cluster.is_cut_off = True
+        self.cluster.cut_off = {1, 2}
         self.cluster.partition(2)
         self.cluster.settle(2 * FORGET_S)
-        self.cluster.is_cut_off = False
+        self.cluster.cut_off = set()
         self.cluster.settle(FORGET_S - 2)
         self.assertEqual(self.reachability.count_unreachable(), 1)
 
@@ -99,9 +79,9 @@ class CountTests(ReachabilityTestCase):
     def test_node_that_was_cut_off_waits_briefly_for_unknown_peers(self):
         cluster = ReachabilityCluster(nodes=1)
         reachability = cluster.cores[1].hub.reachability
-        cluster.is_cut_off = True
+        cluster.cut_off = {1, 2}
         cluster.settle(2)
-        cluster.is_cut_off = False
+        cluster.cut_off = set()
         self.assertEqual(reachability.count_unreachable(), 1)
 
         cluster.settle(REJOIN_S + 1)

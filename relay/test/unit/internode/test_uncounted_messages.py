@@ -4,10 +4,10 @@ from relay import errors
 from relay.admin.dispatcher import Caller
 from relay.config.auth import Permit
 from relay.internode.codec import COUNTS
-from relay.internode.reachability import PeerReachability
 from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
 from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster
+from relay.test.support.clusters.reachability import add_reachability
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.text import decode_json, encode_json
@@ -218,10 +218,7 @@ class ConfirmationTests(UncountedTestCase):
 class BackendTests(UncountedTestCase):
     def setUp(self):
         super().setUp()
-        exchange = self.all.messages[1]
-        requests = exchange.requests
-        reachability = PeerReachability(exchange, requests, self.all.clock, lambda: False, lambda node: None)
-        self.all.cores[1].add_collaborators(reachability=reachability)
+        add_reachability(self.all.cores[1], self.all.messages[1])
         self.api = ClusterDispatchers(self.all)
         self.links.held.add(2)
 

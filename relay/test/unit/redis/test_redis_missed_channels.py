@@ -9,6 +9,7 @@ from relay.config import ChannelRule, Config
 from relay.config.history import ChannelHistory
 from relay.config.sessions import StoredSessions
 from relay.node.redis.missed_channels import MissedChannels
+from relay.test.support.clusters.reachability import count_notices
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.mqtt import CONNACK
 from relay.test.support.fixtures.queue import QueueCore
@@ -33,24 +34,20 @@ class TrimmedChannelTests(StoredSessionCase):
         self.assertEqual(self.connack_after_trimming("other"), SESSION_PRESENT)
 
 
-class PurgedChannelTests(StoredSessionCase):
-    def test_subscriber_keeps_its_session(self):
-        self.begin()
-        self.subscribe_and_disconnect("ann", node=1)
-        MissedChannels(self.all.cores[1].hub, catalog=None, subscriber=None)._report_purged(("default", "t"))
-        self.assertEqual(self.connected(1, "ann", clean=False).welcome, SESSION_PRESENT)
-
-
 class SubscriberByNameTests(SynchronousTestCase):
-    """The operator is told of the loss, and the session continues with what is left."""
+    """The subscriber gets a notice, and its session continues with what is left."""
 
     def setUp(self):
         core = QueueCore(config=Config(channels=(ChannelRule(pattern="t", history=ChannelHistory()),)))
-        core.connect("ann").send(kinds.SUBSCRIBE, "t")
+        self.core = core
+        self.ann = core.connect("ann")
+        self.ann.send(kinds.SUBSCRIBE, "t")
         (self.session,) = core.hub.sessions.values()
-        self.losses = []
-        core.hub.on_refused = lambda session, message, error: self.losses.append((error.label, message.name))
         self.missed = MissedChannels(core.hub, catalog=None, subscriber=None)
+
+    def notices(self):
+        self.core.pass_time(0.1)
+        return count_notices(self.ann)
 
     def check_first_page(self, trimmed_after_ms):
         trimmed_ms = self.session.subscriptions["t"].since + trimmed_after_ms
@@ -59,12 +56,12 @@ class SubscriberByNameTests(SynchronousTestCase):
 
     def test_loss_in_a_known_channel_is_reported(self):
         self.missed.report_trimmed(("default", "t"))
-        self.assertEqual((self.losses, self.session.ended), ([("gone", "t")], False))
+        self.assertEqual((self.notices(), self.session.ended), (1, False))
 
     def test_loss_before_the_first_event_is_reported(self):
         self.check_first_page(trimmed_after_ms=1)
-        self.assertEqual((self.losses, self.session.ended), ([("gone", "t")], False))
+        self.assertEqual((self.notices(), self.session.ended), (1, False))
 
     def test_trimming_of_earlier_publications_is_no_loss(self):
         self.check_first_page(trimmed_after_ms=-1)
-        self.assertEqual(self.losses, [])
+        self.assertEqual(self.notices(), 0)

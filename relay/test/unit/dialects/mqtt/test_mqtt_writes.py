@@ -6,7 +6,7 @@ from relay.core.sessions.migration import fences
 from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.dialects.mqtt.session_state import SUBSCRIPTIONS
 from relay.errors import Full
-from relay.internode.reachability import PeerReachability
+from relay.test.support.clusters.reachability import add_reachability
 from relay.test.support.clusters.stored_session_case import StalledLinkCase, StoredSessionCase
 from relay.test.support.fixtures.mqtt import MqttNode, ack, publish, subscribe, unsubscribe
 from relay.test.support.fixtures.session_store import FakeSessionStore
@@ -173,11 +173,7 @@ class ClusterTests(StoredSessionCase):
         self.assertEqual(payloads_of(self.ann.receive()), [b"a"])
 
     def partition_for(self, seconds):
-        core = self.all.cores[1]
-        exchange = self.all.messages.messages[1]
-        requests = exchange.requests
-        reachability = PeerReachability(exchange, requests, core.clock, lambda: False, lambda node: None)
-        core.add_collaborators(reachability=reachability)
+        add_reachability(self.all.cores[1], self.all.messages.messages[1])
         self.all.partition(1)
         self.all.run(seconds)
 
