@@ -203,7 +203,7 @@ is never refused.
 _JOURNAL_PART: Final = "journal"
 """The name prefix of the parts of a stored session that hold its position in the session journal."""
 POSITIONS_PART: Final = "positions"
-"""A stored session consists of named parts. Those with this prefix hold the session's positions in durable channels."""
+"""A stored session consists of named parts. Those with this prefix say what durable histories still owe it."""
 
 
 class SessionChange(msgspec.Struct, gc=False):

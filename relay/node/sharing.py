@@ -8,6 +8,7 @@ from typing import Protocol
 from relay.core.queues.cluster.failover import QueueFailover
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
+from relay.core.sessions.stored.owed_events import FindChannels
 from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.interfaces import IQueueRouting
 from relay.interfaces.storage import ISharedSessions
@@ -43,8 +44,8 @@ def share_queues(
     return QueueFailover(queues, proxy, leader)
 
 
-def share_sessions(core: CoreService, store: SharedSessionStore) -> ReplicatedSessions:
+def share_sessions(core: CoreService, store: SharedSessionStore, find_channels: FindChannels) -> ReplicatedSessions:
     """Keep persistent sessions and wills in ``store``. The caller starts the result once the store can be used."""
-    sessions = ReplicatedSessions(core.hub, core.sessions, ISharedSessions(store))
+    sessions = ReplicatedSessions(core.hub, core.sessions, ISharedSessions(store), find_channels)
     store.serve(sessions)
     return sessions

@@ -14,6 +14,7 @@ pending_joins               failing a delayed reply to a request that the node h
 message_batch               delivering the same messages to many sessions cheaply
 memory_budget, spill        the budget for all buffers, and moving offline messages to disk
 session, stale_messages     one session and its resume buffer
+custody                     whether this process runs a session, or it is moving or lost
 gap_notices                 telling subscribers, a few at a time, that they may have missed messages
 resume_window               how long a disconnected session waits for its client
 manager, tokens             the session lifecycle and credential expiry

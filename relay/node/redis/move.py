@@ -25,6 +25,8 @@ from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
 from relay.core.queues.schedules import LATE_S
 from relay.core.queues.tracking.renumbering import MovedJobs
+from relay.core.sessions.stored.owed_events import parts_owed_since
+from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.errors import ConfigError, Full, NotFound, Unavailable
 from relay.interfaces.backup_records import KeyRecord, QueueRecord
 from relay.interfaces.records import (
@@ -35,6 +37,7 @@ from relay.interfaces.records import (
     Publication,
     QueuePut,
     QueueSettlement,
+    SessionChange,
     StoredSession,
 )
 from relay.keys.key_quota import with_shared_space
@@ -277,6 +280,8 @@ class DataMove:
         store = RedisSessions(self._client, self._names, self._roster, lambda holder: False, self._reactor)
         store.serve(self)
         sessions = [session for _, session in self._data.sessions]
+        for session in sessions:
+            session.parts = {**session.parts, **self._owed_parts(session)}
 
         # If a device has a session on several nodes, the one that was connected last must replace the others.
         sessions.sort(key=lambda session: (not session.ends_ms, session.ends_ms))
@@ -284,6 +289,14 @@ class DataMove:
             session.number = number
             await store.write([session])
         self._counts["sessions"] += len(sessions)
+
+    def _owed_parts(self, session: SessionChange) -> dict[str, bytes]:
+        """Return the parts that give a session what histories store between the move and its adoption."""
+        try:
+            subscriptions = decode_core_state(session.parts[CORE_PART]).subscriptions
+        except LookupError, ValueError, msgspec.DecodeError:
+            return {}  # The node that adopts an unreadable session reports it. It must not hold up the other data.
+        return parts_owed_since(subscriptions, self._now_ms())
 
     # --- SessionHolder ------------------------------------------------------------------------------------------------
 

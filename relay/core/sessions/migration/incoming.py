@@ -26,6 +26,7 @@ from relay.core.journal.cursor import covered_by_journal
 from relay.core.queues.migration import import_consumers
 from relay.core.realm import procedure_key
 from relay.core.rpc.pending_calls import RoutedCall, error_of
+from relay.core.sessions.custody import CustodyEvent, change_custody
 from relay.core.sessions.manager import get_or_create_realm
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.locations import AFTER_ARRIVAL_S
@@ -260,7 +261,7 @@ class IncomingMigration:
         self._dialect = initial_state.dialect
         # Race with the old node, which can still number calls to the client until the session departs.
         session.next_seq = (initial_state.next_seq + SEQ_GAP) % (1 << 32)
-        session.migration = self
+        change_custody(session, CustodyEvent.START_ARRIVING, self)
 
         hub.sessions[session.id] = session
         hub.budgets.assign(session)
@@ -340,7 +341,8 @@ class IncomingMigration:
         will = None if final_state.will is None else final_state.will.to_will()
         self._migrations.sessions.wills.import_wills(session, will, [record.to_will() for record in final_state.wills])
         self._transferred = []
-        session.migration = self._done = None
+        self._done = None
+        change_custody(session, CustodyEvent.ARRIVE)
 
         continuation.apply(self._migrations, session, final_state.lagging or not caught_up)
         has_subscriptions = bool(self._migrations.router.channels.names_of(session))
@@ -435,7 +437,7 @@ class IncomingMigration:
 
         session = self._session
         if session is not None and not session.ended:
-            session.migration = None
+            change_custody(session, CustodyEvent.FAIL_TO_ARRIVE)
             self._migrations.router.procedures.fail_calls_to(session)
             announce_failed_arrival(self._migrations, session)
             if self._final_state is None:  # As far as this node knows, the old one still has the session.

@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.core.internode.round_trips import SharedRequest, round_trip
+from relay.core.sessions.custody import Custody
 from relay.core.sessions.manager import can_resume
 from relay.core.sessions.migration import messages
 from relay.core.sessions.migration.barrier import AWAIT_ARRIVALS, AWAIT_DEPARTURES, MigrationBarrier
@@ -221,7 +222,7 @@ class MigrationManager:
         if request.given_up:
             self.sessions.close(session, kinds.REPLACED, "it could not move; a new session replaces it")
             raise errors.NoReceiver("the session has ended", temporary=False)
-        if session.migration is not None:
+        if session.custody is not Custody.HELD:
             raise errors.Unavailable("the session is already migrating")
         if self.resumes.was_just_resumed(session):
             raise errors.Unavailable("the session has just been resumed")

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.migration import export_consumers
+from relay.core.sessions.custody import CustodyEvent, change_custody
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.markers import Markers
 from relay.core.sessions.migration.pending_calls import LINGER_S
@@ -108,7 +109,7 @@ class OutgoingMigration:
         self._until_s = migrations.hub.clock.seconds() + MARKER_TIMEOUT_S
 
         migrations.router.presence.batcher.prepare_migration(session)
-        session.migration = self
+        change_custody(session, CustodyEvent.START_LEAVING, self)
         self._window_s = migrations.sessions.persistence.remaining_s(session)
         if session.peer is not None:
             session.possibly_sent = session.sent
@@ -183,11 +184,11 @@ class OutgoingMigration:
                 )
             procedures.fail_calls_to(session)
             procedures.cancel_calls_from(session)
-            session.migration = _FINISHED
+            change_custody(session, CustodyEvent.STOP_FORWARDING, _FINISHED)
             if not self.arrived:
                 self._delete_stored_copy()
         elif not session.ended:
-            session.migration = None
+            change_custody(session, CustodyEvent.STAY)
             self._migrations.note_copy(session, self._new_node_mask)
             if self._missed_bytes > self._migrations.hub.config.timing.resume_bytes_max:
                 sessions.end(session, "the node it was migrating to was lost")
@@ -316,6 +317,7 @@ class OutgoingMigration:
         migrations.router.presence.handover.send_session(session, self._new_node_mask)
         self._members = migrations.router.presence.member_entries(session)
         self.departed = True
+        change_custody(session, CustodyEvent.LEAVE)
         session.possibly_sent = session.sent  # its pending calls may now be executed on the new node
         self._missed = []
         self._until_s = migrations.hub.clock.seconds() + LINGER_S
@@ -403,7 +405,7 @@ class OutgoingMigration:
         self._done = True
         self._migrations.remove_departed(self)
         session.ended = True
-        session.migration = _FINISHED
+        change_custody(session, CustodyEvent.STOP_FORWARDING, _FINISHED)
         if not self.arrived:
             self._delete_stored_copy()
         self._reply(Message(kinds.REPLY))

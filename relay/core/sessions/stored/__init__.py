@@ -5,6 +5,7 @@ local_sessions       keeping sessions in the node's own store
 replication          keeping them in a cluster's store or in Redis, and adopting those of failed nodes
 replicated_session   what one such session stores for the node that adopts it
 change_batch         collecting their changes for one atomic write
+owed_events          delivering what a session is owed from before the session journal covered it
 redo_log             delivering what they missed if a node with its own store crashes
 identity_record      the stored form of an identity
 grant_records        the stored form of the grants of subscriptions

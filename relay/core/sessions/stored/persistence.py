@@ -42,6 +42,7 @@ from relay.config.auth import Permit
 from relay.core.channel_access import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.overload import OverloadAction
+from relay.core.sessions.custody import Custody
 from relay.core.sessions.send_buffer import LIMIT_EXEMPT
 from relay.core.sessions.session import buffered_bytes, trim_resume_buffer
 from relay.core.sessions.spill import SpillFile
@@ -430,10 +431,13 @@ class PersistentSession(ABC):
         """Leave the node's tables of stored subscriptions, because the session has ended or has left the node."""
 
     def collect_changes(self, encode: Callable[[Message], bytes]) -> SessionChange:
-        """Return the changes since the last call. ``encode`` returns the frame to store for a message."""
+        """Return the changes since the last call. ``encode`` returns the frame to store for a message.
+
+        The change of a lost session must not reach the store.
+        """
         session = self.session
         change = SessionChange(self.number, ends_ms=self.ends_ms)
-        if session.ended or session.unacked is None:
+        if session.ended or session.unacked is None or session.custody is Custody.LOST:
             change.ended = True
             return change
 
@@ -701,7 +705,7 @@ class SessionPersistence:
         """Schedule the removal of an ended session from the store."""
         if session.persistent is not None:
             self._count -= 1
-            if session.ended and session.persistent.number:  # Otherwise it goes on, here or on another node.
+            if session.ended and session.custody is not Custody.LOST:  # Otherwise it goes on, here or on another node.
                 report_undelivered(session)
             session.persistent.stop_tracking()
             session.persistent.write_then(session.persistent.unlink_from_session)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from relay.core.sessions.stored.owed_events import OwedEvents
 from relay.core.sessions.stored.persistence import PersistentSession
 from relay.interfaces.records import _GENERATION_PART
 from relay.wire import kinds
@@ -67,7 +68,10 @@ class ReplicatedPersistentSession(PersistentSession):
         if self._has_core_changes:
             self._owner.journal.update_cursor(self.session, parts={})
 
-        parts = {} if self.cursor is None else self.cursor.dump()
+        if isinstance(self.session.migration, OwedEvents):
+            parts = self.session.migration.dump()
+        else:
+            parts = {} if self.cursor is None else self.cursor.dump()
         if self.is_incomplete:
             parts[INCOMPLETE_PART] = b"1"
         if self.generation:

@@ -32,20 +32,23 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredSemaphore
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.core.internode.outbound import is_replicated, may_be_copy
 from relay.core.internode.peers import Hosts
+from relay.core.sessions.custody import Custody, CustodyEvent, change_custody
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
+from relay.core.sessions.stored.owed_events import READS_MAX, FindChannels, OwedEvents
 from relay.core.sessions.stored.persistence import CORE_PART, WILLS_ONLY, PersistentSession
 from relay.core.sessions.stored.replicated_session import ReplicatedPersistentSession
 from relay.core.sessions.wills.stored import create_placeholder, encode_wills
-from relay.errors import RelayError, Unavailable
+from relay.errors import Gone, RelayError, Unavailable
 from relay.interfaces.problems import Problem
-from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
+from relay.interfaces.records import POSITIONS_PART, OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
 from relay.wire import kinds
 from relay.wire.internode import SESSION, Target
@@ -76,10 +79,12 @@ class ReplicatedSessions:
 
     is_replying = False  # The session journal protects publications, so no publisher waits here.
 
-    def __init__(self, hub: Hub, sessions: SessionManager, store: ISharedSessions) -> None:
+    def __init__(self, hub: Hub, sessions: SessionManager, store: ISharedSessions, find_channels: FindChannels) -> None:
         self._hub = hub
         self._sessions = sessions
         self._store = store
+        self._find_channels = find_channels
+        self._history_reads = DeferredSemaphore(READS_MAX)
         self._sessions_by_number: dict[int, Session] = {}
         """This node's sessions that are in the store, by number."""
         self._wills: dict[Session, tuple[int, bytes]] = {}
@@ -155,7 +160,8 @@ class ReplicatedSessions:
             self._on_batch_written(batch.changes, error)
             persistence.release_output(batch)
 
-        self._store.change(list(batch.changes.values()), done)
+        changes = [change for stored, change in batch.changes.items() if stored.session.custody is not Custody.LOST]
+        self._store.change(changes, done)
 
     def _on_batch_written(self, batch: Collection[PersistentSession], error: RelayError | None) -> None:
         """Record the result of writing a batch, and schedule a retry if it failed.
@@ -172,12 +178,13 @@ class ReplicatedSessions:
         is_required = self._hub.config.stored_sessions.require_replication
         for stored in batch:
             session = stored.session
-            if session.ended or session.persistent is not stored or session.unacked is None:
+            is_gone = session.ended or session.unacked is None or session.custody is Custody.LOST
+            if is_gone or session.persistent is not stored:
                 if self._sessions_by_number.get(stored.number) is session:
                     del self._sessions_by_number[stored.number]
                 continue
 
-            if stored.is_replacing_copy and isinstance(error, Unavailable) and session.migration is None:
+            if stored.is_replacing_copy and isinstance(error, Unavailable) and session.custody is Custody.HELD:
                 # Another node can restore the old copy and serve the client, which makes this copy outdated.
                 self.release(session)
                 self._discard(session, "it moved here, but could not be stored")
@@ -325,14 +332,13 @@ class ReplicatedSessions:
         node, because the migration or the new node has failed, it restores the session from the copy.
         """
         stored = session.persistent
-        if stored is None or not (stored.adoptable and stored.number and session.device):
+        if stored is None or session.custody is Custody.LOST or not (stored.adoptable and session.device):
             return
 
-        number = stored.number
-        stored.number = 0  # so that ending the session here does not delete the copy
+        change_custody(session, CustodyEvent.LOSE)
         device = session.realm.name, session.user, session.device
-        self._sessions_by_number.pop(number, None)
-        self._keep_until_replaced(device, number)
+        self._sessions_by_number.pop(stored.number, None)
+        self._keep_until_replaced(device, stored.number)
 
     def _keep_until_replaced(self, device: Device, number: int) -> None:
         """Watch a stored session that this node holds but does not run, and restore it if no other copy is left."""
@@ -369,7 +375,7 @@ class ReplicatedSessions:
             True if ``done`` will be called later, or False if no lookup is needed.
         """
         local = self._find_local(device)
-        if local is not None and local.migration is None:
+        if local is not None and local.custody is Custody.HELD:
             if not continues or local.persistent is None or not local.persistent.adoptable:
                 return False
             # Another node may have adopted the session during a partition, and resuming the local copy would end the
@@ -399,7 +405,7 @@ class ReplicatedSessions:
     def holds(self, device: Device) -> bool:
         """Return whether this node has a persistent session for ``device`` that is not migrating."""
         session = self._find_local(device)
-        return session is not None and session.persistent is not None and session.migration is None
+        return session is not None and session.persistent is not None and session.custody is Custody.HELD
 
     def has_stored(self, device: Device) -> bool:
         """Return whether this node's session for ``device`` is in the cluster's store."""
@@ -456,9 +462,8 @@ class ReplicatedSessions:
         if session is not None:
             session.started_at = self._hub.unix_time()  # outranks any copy on a partitioned node
             self._sessions_by_number[found.number] = session
-            review = partial(self._sessions.rights.review, session)
             stored = session.persistent
-            if review() and isinstance(stored, ReplicatedPersistentSession):
+            if self._sessions.rights.review(session) and isinstance(stored, ReplicatedPersistentSession):
                 stored.adoptable = stored.adopted = True
                 # The time makes this outrank an earlier adoption whose node was cut off before its first write.
                 now_ms = int(self._hub.unix_time() * 1000)
@@ -467,6 +472,19 @@ class ReplicatedSessions:
                 was_connected = not found.ends_ms
                 if was_connected and self._hub.migrations is not None:
                     self._hub.migrations.fences.fence_adopted(session)
+                if POSITIONS_PART in found.parts:
+                    delivery = Deferred.fromCoroutine(self._deliver_owed_events(session, found))
+                    delivery.addErrback(partial(self._on_owed_events_failed, session))
+
+    async def _deliver_owed_events(self, session: Session, found: StoredSession) -> None:
+        persistence = self._sessions.persistence
+        await OwedEvents(session, found.parts, persistence, self._find_channels, self._history_reads).deliver()
+        if not session.ended:
+            self._sessions.rights.review(session)  # Some checks were postponed until the session is held.
+
+    def _on_owed_events_failed(self, session: Session, failure: Failure) -> None:
+        log.failure("delivering what the session of {device!r} was owed", failure, device=session.device)
+        session.report_loss(Gone("what the session was owed cannot be read"), may_discard=False)
 
     def _create_placeholder(self, record: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
@@ -494,12 +512,10 @@ class ReplicatedSessions:
             return
         if self._hub.sessions.get(session.id) is not session:
             if session.persistent is not None:
-                # It has just left for another node, but a failed write may still await its retry. Without a buffer the
-                # session counts as ended, and without a number its end deletes nothing from the store.
-                session.persistent.number = 0
-                session.unacked = None
+                # It has just left for another node, but a failed write may still await its retry.
+                change_custody(session, CustodyEvent.LOSE)
             return
-        if session.persistent is None and session.migration is not None:
+        if session.persistent is None and session.custody is not Custody.HELD:
             return  # Only its wills were adopted. This is the only copy, and its client may be waiting to resume it.
 
         log.info("session {id} of {user!r} was taken over by another node", id=session.id, user=session.user)
@@ -509,8 +525,8 @@ class ReplicatedSessions:
         """End this node's copy of a session, without deleting the stored one or publishing its wills."""
         sessions = self._sessions
         self._wills.pop(session, None)
+        change_custody(session, CustodyEvent.LOSE)
         if session.persistent is not None:
-            session.persistent.number = 0  # so that ending it here does not delete it from the store
             # The stored copy has the undelivered messages too, so no other member of a group may inherit them.
             for name in sessions.persistence.groups.names_of(session):
                 sessions.persistence.groups.leave(session, name)
@@ -525,7 +541,7 @@ class ReplicatedSessions:
 
 def _is_ready(session: Session | None) -> bool:
     """Return whether a session has fully arrived, so that its client can be told whether it has lost any messages."""
-    if session is None or session.migration is not None:
+    if session is None or session.custody is not Custody.HELD:
         return False
     cursor = None if session.persistent is None else session.persistent.cursor
     return cursor is None or cursor.is_verified

@@ -13,6 +13,7 @@ from relay.cluster.slots.sessions import SlotSessions
 from relay.config import Config
 from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
 from relay.core.last_values.table import LastValueTable
+from relay.core.sessions.stored.owed_events import HistoryIndex
 from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.keys.shared_tables import ReplicatedTables
 from relay.node.cluster.slot_stores import CATCH_UP_S
@@ -81,7 +82,8 @@ class WholeCluster:
 
         first = groups.rng.getrandbits(62)
         store = SlotSessions(slots, exchange, core.clock, prefix, first, COMMAND_BYTES_MAX, self._own.get(node))
-        replicated = ReplicatedSessions(core.hub, core.sessions, store)
+        index = HistoryIndex(core.hub, lambda: [slot.store.history for slot in slots])
+        replicated = ReplicatedSessions(core.hub, core.sessions, store, index.find)
         store.serve(replicated)
         self.orphans[node] = store.orphans
         replicated.start()
