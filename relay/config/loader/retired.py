@@ -109,6 +109,12 @@ def remove_retired(tree: Tree) -> list[tuple[Path, str]]:
                 del section[name]
                 step = 'write `auto`, and give local clients that use keys or locks `call: ["$raft.**"]`'
                 refusals.append(((*path, name), f"`local` is not supported: {step}"))
+
+    for path, section in _find_sections(tree, ["stored_sessions"]):
+        if str(section.get("journal_bytes_max")).strip() == "0":
+            del section["journal_bytes_max"]
+            step = "delete the setting; a subscription with QoS 0 does not use the journal"
+            refusals.append(((*path, "journal_bytes_max"), f"0 is not supported: {step}"))
     return [(path, f"{dotted(path)}: {message}") for path, message in refusals]
 
 

@@ -258,6 +258,11 @@ class MqttLedgerTests(SynchronousTestCase):
             self.assertEqual(set(+ledger.counts) - {"acknowledged"}, expected, received)
             self.assertEqual(len(problems), len(expected), received)
 
+    def test_different_publishers_have_no_order(self):
+        ledger = MqttLedger()
+        ledger.publishers = {1: "bob", 3: "carl"}
+        self.assertEqual(ledger.check([1, 3], [1, 3], {"ann": [3, 1]}), [])
+
     def test_violations_of_qos_0_are_detected(self):
         """The signal -1 is published with QoS 1, and -2 with QoS 0."""
         for deliveries, expected in (

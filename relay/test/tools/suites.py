@@ -254,6 +254,7 @@ NEVER_COMPILED = {
     "test_backlog_budgets": "It patches a function, so that a fake peer takes streamed calls.",
     "test_core_history.OnDiskTests": "It patches constants and a method.",
     "test_last_release.InterfaceTests.test_python_names_and_signatures": "It inspects Python functions.",
+    "test_journaled_histories.BatchTests.test_publication_does_not_overtake_a_rejected_one": ("It patches a method."),
     "test_own_events.OwnEventTests.test_waits_for_a_sink_if_a_shared_history_delivers_first": "It patches a method.",
     "test_pending.PendingCallTests.test_results_match_reference": "It replaces a class.",
     "test_reference.ReferenceTests.test_pages_are_current": "It reads the source of classes.",

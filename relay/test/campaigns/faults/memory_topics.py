@@ -21,13 +21,17 @@ INTERVAL_S: Final = 0.25
 
 
 class MemoryTopics(Workload):
-    """Has a subscriber with a wildcard at each site. Each must get every acknowledged message, once if it has QoS 2."""
+    """Has a subscriber with a wildcard at each site, and one by name.
+
+    Each must get every acknowledged message, and only once if it has QoS 2.
+    """
 
     async def open(self) -> None:
         self._numbers = itertools.count(1)
         self._sites: dict[str, Iterator[int]] = {}
         self._publisher = self._device("latest-publisher")
         self._subscribers = [self._device(f"latest-{site}", FILTER) for site in SITES]
+        self._subscribers.append(self._device("latest-named", TOPIC))
         self._received_counts = {device.name: Counter[int]() for device in self._subscribers}
 
     async def begin(self, tag: str) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -57,6 +57,8 @@ class MqttLedger:
         self.counts: Counter[str] = Counter()
         self._stored: Counter[int] = Counter()
         self._delivered: dict[str, Counter[int]] = {}
+        self.publishers: dict[int, str] = {}
+        """The publisher of each number of this round."""
 
     def check(
         self, acknowledged: Sequence[int], history: Sequence[int], received: Mapping[str, Sequence[int]]
@@ -77,11 +79,23 @@ class MqttLedger:
                 "unstored", f"delivered to {name} and not stored", set(first) - self._stored.keys()
             )
             rank = {number: at for at, number in enumerate(new)}
-            for qos in (1, 2):  # MQTT orders only messages of the same QoS
-                ranks = [rank[number] for number in first if number in rank and qos_of(number) == qos]
-                late = [new[later] for earlier, later in itertools.pairwise(ranks) if later < earlier]
-                problems += self._report("out_of_order", f"delivered out of order to {name}", late)
+            late = self._find_late([number for number in first if number in rank], rank)
+            problems += self._report("out_of_order", f"delivered out of order to {name}", late)
+        self.publishers = {}
         return problems
+
+    def _find_late(self, numbers: Sequence[int], rank: Mapping[int, int]) -> Iterator[int]:
+        """Yield the numbers that were both sent and stored before one that has overtaken them.
+
+        MQTT orders only the messages of one publisher that have the same QoS.
+        """
+        latest: dict[tuple[str | None, int], int] = {}
+        for number in numbers:
+            stream = self.publishers.get(number), qos_of(number)
+            previous = latest.get(stream, number)
+            if number < previous and rank[number] < rank[previous]:
+                yield number
+            latest[stream] = number
 
     def check_group(self, history: Sequence[int], numbers: Sequence[int], *, may_miss: bool) -> list[str]:
         """Return the problems in what all members of the shared subscription have received. Call ``check`` first."""
@@ -233,6 +247,7 @@ class MqttDevices(Workload):
     async def _send(self, device: Device) -> None:
         interval_s = len(self._publishers) / self._rate / len(SIGNALS)
         for number in self._numbers:
+            self.ledger.publishers[number] = device.name
             await device.publish(TOPIC, number, qos_of(number))
             for signal in itertools.islice(self._signals, len(SIGNALS)):
                 topic, qos = route_of(signal)

@@ -186,7 +186,7 @@ class BatchTests(JournalCase):
     def test_publication_without_an_entry_waits_for_the_next_batch(self):
         self.assertEqual(len(self.publish_in_order(publication(b"1"), publication(b"2", "disk.b"))), 1)
 
-    def test_publication_does_not_overtake_one_that_its_history_has_rejected_at_once(self):
+    def test_publication_does_not_overtake_a_rejected_one(self):
         accept = self.router.histories.accept
 
         def reject_first(realm, rule, event, *arguments, **options):
