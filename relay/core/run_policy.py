@@ -20,7 +20,7 @@ from relay.core.channels.event_filters import has_selective_subscribers, subscri
 from relay.core.channels.histories import DELIVERIES_PER_BATCH
 from relay.core.channels.shortcuts import Shortcut, allowed_shortcuts
 from relay.core.hub import OUT_OF_BAND
-from relay.core.internode.outbound import resolve_receivers
+from relay.core.internode.outbound import count_unreachable, resolve_receivers
 from relay.core.rpc.pending_calls import RoutedCall
 from relay.wire import internode, kinds, names
 from relay.wire.binary import HEADER_BYTES
@@ -161,7 +161,7 @@ class RunPolicy:
         if any(names.matches(rule.pattern, name) for rule in hub.config.pushes):
             return 1
         if hub.remote_nodes is not None and fields.get(kinds.SESSION, "") not in hub.sessions:
-            if kinds.SESSION in fields:
+            if kinds.SESSION in fields or count_unreachable(hub):
                 return 1
             if hub.remote_nodes.find_possible(session.realm.name, Target(internode.USER, fields[kinds.USER])):
                 return 1

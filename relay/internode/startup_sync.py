@@ -33,6 +33,8 @@ DISCOVERY_S: Final = 0.5
 """How long a node listens for peers if its transport cannot tell how many there are."""
 SLOW_PEER_FACTOR: Final = 3
 """The timeout for a peer that is sending data, as a multiple of the timeout for a silent peer."""
+HELD_MAX: Final = 10_000
+"""The most publications that wait. Beyond that, all go to the peers so far, and the others are told of a gap."""
 
 
 class StartupSync:
@@ -57,6 +59,7 @@ class StartupSync:
         self._is_discovering: Callable[[], bool] = lambda: False
         self._polled_at_s = self._waited_s = self._silent_s = 0.0
         self._callbacks: list[Callable[[], object]] = []
+        self._held: list[Callable[[], object]] | None = []
         self._poll_call: IDelayedCall | None = None
 
     def begin(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
@@ -78,6 +81,21 @@ class StartupSync:
     def when_finished(self, function: Callable[[], object]) -> None:
         """Call ``function`` when the wait ends. Use this only while ``is_finished`` is False."""
         self._callbacks.append(function)
+
+    def hold(self, send: Callable[[], object]) -> bool:
+        """Call ``send`` when the wait ends, ahead of any later message. Return False if it must be called now."""
+        if self._held is not None and len(self._held) >= HELD_MAX:
+            self._release_held()
+        if self._held is None:
+            return False
+        self._held.append(send)
+        return True
+
+    def _release_held(self) -> None:
+        held, self._held = self._held, None
+        for send in held or ():
+            with log.failuresHandled("sending a publication that has waited for the other nodes"):
+                send()
 
     def stop(self) -> None:
         """Stop polling."""
@@ -112,6 +130,7 @@ class StartupSync:
         self.stop()
         self.is_finished = True
         self._peers.reset_pauses()  # start-up blocks the process at times, and early connections are held anyway
+        self._release_held()
         waiting, self._callbacks = self._callbacks, []
         for function in waiting:
             self._clock.callLater(0, function)

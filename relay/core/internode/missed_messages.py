@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.router import Router
     from relay.core.sessions.session import Session
+    from relay.util.scheduler import Job
 
 log = Logger()
 
@@ -36,7 +37,7 @@ class MissedMessages:
     def __init__(self, hub: Hub, router: Router) -> None:
         self._hub = hub
         self._last_values = router.last_values
-        self._shared_subscriptions = router.channels.shared_subscriptions
+        self._channels = router.channels
         self._missed_until_ms = 0
         self._is_running = False
 
@@ -64,9 +65,15 @@ class MissedMessages:
                         "{count} subscriber(s) may have missed messages from other nodes or workers, and are told so",
                         count=len(sessions),
                     )
+                    self._hub.scheduler.run(self._repeat_last_values(sessions))
                 await self._sleep(PAUSE_S - GATHER_S)
         finally:
             self._is_running = False
+
+    def _repeat_last_values(self, sessions: list[Session]) -> Job:
+        for session in sessions:
+            self._channels.repeat_last_values(session)
+            yield
 
     async def _catch_up(self) -> None:
         reachability = self._hub.reachability
@@ -89,4 +96,6 @@ class MissedMessages:
         for name, subscription in session.subscriptions.items():
             if subscription.since <= until_ms and not name.startswith(USER_CHANNEL_PREFIX):  # Presence repairs itself.
                 return True
-        return int(session.started_at * 1000) <= until_ms and bool(self._shared_subscriptions.names_of(session))
+        return int(session.started_at * 1000) <= until_ms and bool(
+            self._channels.shared_subscriptions.names_of(session)
+        )

@@ -7,6 +7,7 @@ base                the interface, of which the deployment chooses one of these 
 writes              writing published values to their store
 requests            sending last values to clients
 copies              loading a table, at a start or after its process may have missed changes
+corrections         sending a value or removal to the subscribers that have missed its live event
 completeness        whether a process has all acknowledged values
 views, view_access  the requests of views, and who may make them
 feeds               the changes of the patterns that are viewed

@@ -164,11 +164,7 @@ class TablePart:
         if event is not None and (event.get(kinds.EPOCH), event.get(kinds.OFFSET)) == (value.epoch, value.offset):
             return
 
-        entry = self._table.entry_of(value)
-        if entry.event is None:
-            self._table.remove(value.realm, value.channel)
-        else:
-            self._table.cache(value.realm, entry.event, value.at_ms, value.expires_ms)
+        self._table.replace(value, self._table.entry_of(value).event)
 
 
 class TablePages:

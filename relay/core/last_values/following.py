@@ -6,8 +6,8 @@
 
 A last value (retained message) reaches a process in two ways: at once as a live event, and later from the authority.
 As a result, the authority may be out of date for a channel that has just changed. Once the channel has had no
-publications for a while, the authority's value replaces the live one, so all processes end up with the same. That value
-is not sent to subscribers, which already received it live.
+publications for a while, the authority's value replaces the live one, so all processes end up with the same. If that
+changes the table, the subscribers are told (see ``corrections``).
 
 A live value may never be *committed*, for example because its node could not reach a majority of the cluster. The table
 therefore also remembers the channel's committed value, which copies and views are made from.
@@ -142,7 +142,8 @@ class FollowingTable(LastValueTable):
         cached = self.get(*key)
         mark = self.uncommitted.pop(key, None)
         if cached is None and mark is None:  # There is nothing to compare, so the value is decoded only once.
-            self.load_value(value)
+            with self.correcting(value):
+                self.load_value(value)
             return bool(value.frame) and not value.epoch
 
         arrived_ms = 0 if mark is None else mark.arrived_ms
@@ -155,7 +156,8 @@ class FollowingTable(LastValueTable):
             if quiet_since_ms < arrived_ms <= self._hub.unix_time() * 1000:
                 self._postpone(value, Uncommitted(arrived_ms, committed, b"" if mark is None else mark.frame))
             else:
-                self.load_value(value)
+                with self.correcting(value):
+                    self.load_value(value)
                 is_replaced = True
         self.report_committed(*key)
         return is_replaced

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from twisted.internet.defer import gatherResults
 
 from relay.core.authorization import pattern_reaches
-from relay.core.last_values.base import BaseLastValues, LastValueEntry
+from relay.core.last_values.base import BaseLastValues, ChannelKey, LastValueEntry
+from relay.core.last_values.corrections import build_removal, has_subscribers, send_correction
 from relay.core.last_values.writes import OnWritten, ValueWriter
 from relay.interfaces.records import LastValue
+from relay.util.bounded_table import BoundedTable
 from relay.util.coroutines import start_coroutine, unwrap_first_error
 from relay.wire import kinds
 from relay.wire.audience import Audience
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
 
 READS_MAX: Final = 25
 """The most values that one request reads from the store at the same time."""
+SHOWN_MAX: Final = 100_000
+"""The most channels whose removal a process can find after a gap."""
 
 
 class RestrictedLastValue(LastValue, frozen=True, kw_only=True):
@@ -78,10 +82,12 @@ class LastValueReader(BaseLastValues):
         super().__init__(hub, _PromptWriter(hub, lambda batch, done: get_source().keep(batch, done)))
         self.get_source = get_source
         self.change_observers: PatternTable[Callable[[str, str], None]] = PatternTable()
+        self._shown: BoundedTable[ChannelKey, int] = BoundedTable(SHOWN_MAX)
+        """The channels whose value local subscribers may be showing, each with the number of its latest delivery."""
 
     def publish(self, realm: str, event: Message, arrived: bool = False, is_will: bool = False) -> None:
         value = self._encode(realm, event)
-        self._report_change(realm, event.name)
+        self._report_change(realm, event)
         if arrived:
             return  # The publisher's process writes it.
 
@@ -92,11 +98,35 @@ class LastValueReader(BaseLastValues):
         self.writer.write(value)
 
     def take_from_history(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
-        self._report_change(realm, event.name)
+        self._report_change(realm, event)
 
-    def _report_change(self, realm: str, channel: str) -> None:
-        for observer in self.change_observers.match(channel):
-            observer(realm, channel)
+    def _report_change(self, realm: str, event: Message) -> None:
+        self.note_shown(realm, event)
+        for observer in self.change_observers.match(event.name):
+            observer(realm, event.name)
+
+    def note_shown(self, realm: str, event: Message) -> None:
+        """Remember that subscribers get a value, because only that reveals a removal that they have missed."""
+        key = realm, event.name
+        self._shown.pop(key, None)
+        is_plain = event.get(kinds.AUDIENCE) is None and event.get(kinds.OFFSET) is None
+        if event.body and is_plain and has_subscribers(self._hub, *key):
+            self.changes += 1
+            self._shown[key] = self.changes
+
+    async def catch_up(self) -> None:
+        """Tell the subscribers of the removals that they have missed. ``repeat_last_values`` sends them the values."""
+        shown = [(key, number) for key, number in self._shown.items() if has_subscribers(self._hub, *key)]
+        for start in range(0, len(shown), READS_MAX):
+            checks = [start_coroutine(self._report_if_removed(*each)) for each in shown[start : start + READS_MAX]]
+            await gatherResults(checks, consumeErrors=True).addErrback(unwrap_first_error)
+
+    async def _report_if_removed(self, key: ChannelKey, number: int) -> None:
+        realm, name = key
+        entries, _ = await self.fetch_page(realm, name, "")
+        if not entries and self._shown.get(key) == number:
+            del self._shown[key]
+            send_correction(self._hub, realm, build_removal(name), int(self._hub.unix_time() * 1000))
 
     def entry_of(self, value: LastValue) -> LastValueEntry:
         entry = super().entry_of(value)

@@ -15,15 +15,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from operator import call
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from relay import errors
-from relay.core.channel_access import authorize_read, is_excluded
-from relay.core.channels.event_filters import has_tags, is_from
+from relay.core.channel_access import authorize_read
 from relay.core.channels.recovery import FIRST_BYTES
+from relay.core.last_values.corrections import is_wanted, may_receive, takes_corrections
 from relay.core.last_values.reader import LastValueReader
 from relay.core.last_values.table import LastValueTable
 from relay.core.sessions.session import buffered_bytes
@@ -49,7 +50,8 @@ class LastValueReplay:
     """Sends last values to a new subscription, page by page.
 
     The subscription is already receiving live events when this object is created. A value that changes afterwards
-    reaches the client as a live event, so it is skipped here.
+    reaches the client as a live event, so it is skipped here. But until the confirmation, the client may attribute that
+    event to another of its subscriptions. If it has one that overlaps, the value is sent after all.
     """
 
     def __init__(
@@ -61,7 +63,7 @@ class LastValueReplay:
         self._session = session
         self._subscription = subscription
         self._options = subscription.options
-        self._changes_at_start = table.changes
+        self._changes_at_start = self._changes_at_confirmation = table.changes
         self._values: list[LastValueEntry] = []
 
     def start(self, send_reply: Callable[[], None], when_acknowledged: CallWhenReady) -> None:
@@ -71,6 +73,7 @@ class LastValueReplay:
 
     def _find_values(self) -> Job:
         assert isinstance(self._table, LastValueTable)
+        self._changes_at_confirmation = self._table.changes
         parts = self._table.find_in_steps(self._session.realm.name, self._subscription.channel.name)
         self._values = next(parts, [])  # A small search is never interrupted, so that live events follow its values.
         for entries in parts:
@@ -100,14 +103,20 @@ class LastValueReplay:
 
     def _is_superseded(self, value: LastValueEntry) -> bool:
         # A value that was loaded from the log or from a copy has not been delivered live.
-        return value.number > self._changes_at_start and value.event is not None and bool(value.event.get(kinds.KEPT))
+        if value.number <= self._changes_at_start or value.event is None or not value.event.get(kinds.KEPT):
+            return False
+        return value.number > self._changes_at_confirmation or not self._has_other_subscription(value.name)
+
+    def _has_other_subscription(self, name: str) -> bool:
+        realm = self._session.realm
+        channels = (realm.channels.get(name), *realm.patterns.match(name))
+        return sum(channel is not None and self._session in channel.members for channel in channels) > 1
 
     def _send_page(self) -> None:
         session = self._session
         name = self._subscription.channel.name
         bytes_left = self._hub.config.history.page_bytes_max
         now_ms = int(self._hub.unix_time() * 1000)
-        tags = tuple((self._options.tags or {}).items())
 
         if not self._is_wanted:
             self._values.clear()
@@ -115,11 +124,12 @@ class LastValueReplay:
         while self._values and bytes_left > 0:
             value = self._values.pop()
             event = None if self._is_superseded(value) else self._table.event_of(value, now_ms, name)
-            if event is None or not _may_receive(event, session) or (tags and not has_tags(event, tags)):
-                continue
-            if not self._options.skip_own or not is_from(event, session):
+            if event is not None and is_wanted(event, session, self._subscription):
                 bytes_left -= buffered_bytes(event)
-                self._hub.replay(session, event)
+                self._send(event)
+
+    def _send(self, event: Message) -> None:
+        self._hub.replay(self._session, event)
 
 
 class FetchingReplay(LastValueReplay):
@@ -130,6 +140,7 @@ class FetchingReplay(LastValueReplay):
     ) -> None:
         super().__init__(hub, read_slots, table, session, subscription)
         assert isinstance(table, LastValueReader)
+        self._note_shown = table.note_shown
         self._observers = table.change_observers
         self._changed_channels: set[str] = set()
         self._continue_after = ""
@@ -145,6 +156,12 @@ class FetchingReplay(LastValueReplay):
         is_store_available = await self._fetch_page()
         send_reply()
         await defer_outcome(when_acknowledged)
+        overlapping = set(filter(self._has_other_subscription, self._changed_channels))
+        if overlapping:  # The first page may have older values, so it is read again.
+            self._changed_channels -= overlapping
+            self._values = []
+            self._continue_after = ""
+            self._has_more_pages = True
         while self._is_unfinished:
             if self._values:
                 await self._send_when_ready()
@@ -175,6 +192,10 @@ class FetchingReplay(LastValueReplay):
             self._read_slots.release()
         self._send_page()
 
+    def _send(self, event: Message) -> None:
+        self._note_shown(self._session.realm.name, event)
+        super()._send(event)
+
     @property
     def _is_unfinished(self) -> bool:
         return self._is_wanted and (self._has_more_pages or bool(self._values))
@@ -193,6 +214,15 @@ class FetchingReplay(LastValueReplay):
             self._hub.wheel.call_later(RETRY_S, self._stop_observing_when_done)
         else:
             self._observers.remove(self._subscription.channel.name, self._value_changed)
+
+
+def repeat_last_values(hub: Hub, read_slots: RecoveryLimiter, table: BaseLastValues, session: Session) -> None:
+    """Send a session's last values again after a gap, if this process has no table that shows which have changed."""
+    if table.is_in_memory:
+        return
+    for subscription in list(session.subscriptions.values()):
+        if takes_corrections(session, subscription):
+            FetchingReplay(hub, read_slots, table, session, subscription).start(lambda: None, call)
 
 
 class LastValueRequestHandler:
@@ -257,7 +287,7 @@ class LastValueRequestHandler:
                 return last_name
             last_name = entry.name
             event = self._table.event_of(entry, now_ms)
-            if event is None or not _may_receive(event, session):
+            if event is None or not may_receive(event, session):
                 continue
 
             count_left -= 1
@@ -268,11 +298,3 @@ class LastValueRequestHandler:
             self._hub.replay(session, event)
         # The end of the store's page may be a channel that the client must not know of, so it is not used.
         return last_name if has_more else ""
-
-
-def _may_receive(event: Message, session: Session) -> bool:
-    """Return whether ``session`` may receive the event, which can be restricted to certain receivers."""
-    if is_excluded(session, event.name):
-        return False
-    audience = event.get(kinds.AUDIENCE)
-    return audience is None or audience(session)

@@ -13,7 +13,7 @@ missed or duplicated, and the table can keep changing while a slow reader consum
 
 A pattern searches only the table. With a history of ``kind: redis`` and another store, it therefore finds a value only
 on the nodes that were running when that was published. A history cannot restrict an event to some readers, so its
-channel retains no restricted value.
+channel refuses a restricted value.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.authorization import pattern_reaches
 from relay.core.last_values.base import BaseLastValues, ChannelKey, LastValueEntry, content_of, decode_event
+from relay.core.last_values.corrections import TableCorrections
 from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import LastValue
 from relay.util.log_throttle import LogThrottle
@@ -80,6 +81,7 @@ class LastValueTable(BaseLastValues):
         self._expiries: list[tuple[int, int, LastValueEntry]] = []
         """A heap of (expiry time, change number, entry)."""
         self._commit_records: dict[object, set[ChannelKey]] = {}
+        self._corrections = TableCorrections(hub, self)
         self._cached_names: list[str] = []
         self._cached_query = "", ""
         self._cache_expires_at = 0.0
@@ -94,6 +96,8 @@ class LastValueTable(BaseLastValues):
     def publish(self, realm: str, event: Message, arrived: bool = False, is_will: bool = False) -> None:
         value = self._encode(realm, event)
         self._accept(event, value, arrived)
+        if self._corrections.pending:
+            self._corrections.pending.pop((realm, event.name), None)
         if self.writer is not None:
             self.writer.write_published(value, arrived, is_will)
 
@@ -106,6 +110,8 @@ class LastValueTable(BaseLastValues):
 
     def take_from_history(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
         self.note_commit(realm, event.name)
+        if self._corrections.pending:
+            self._corrections.pending.pop((realm, event.name), None)
         self.cache(realm, event, at_ms, expires_ms)
 
     def cache(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
@@ -130,11 +136,25 @@ class LastValueTable(BaseLastValues):
         if has_same_expiry and content_of(event) == content_of(cached):
             return
 
-        if event is None:
-            self.remove(value.realm, value.channel)
-        else:
-            self.cache(value.realm, event, value.at_ms, value.expires_ms)
+        self.replace(value, event)
         self.store_again(value)
+
+    def replace(self, value: LastValue, event: Message | None) -> None:
+        """Cache the decoded ``event`` of a value that has not arrived live, or remove the value if that is None."""
+        with self.correcting(value):
+            if event is None:
+                self.remove(value.realm, value.channel)
+            else:
+                self.cache(value.realm, event, value.at_ms, value.expires_ms)
+
+    @contextmanager
+    def correcting(self, value: LastValue) -> Iterator[None]:
+        """Have the subscribers corrected, if the ``with`` block gives the channel a value that is new to them."""
+        key = value.realm, value.channel
+        entry = self.get(*key)
+        previous = None if entry is None else entry.copy()
+        yield
+        self._corrections.note(key, previous, is_removal=not value.frame)
 
     def store_again(self, value: LastValue) -> None:
         """Write a corrected value or deletion, because the outdated one may be on its way to the store."""

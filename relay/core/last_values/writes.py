@@ -6,6 +6,7 @@ A value is written at the end of the reactor iteration if its publisher is waiti
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -160,19 +161,38 @@ class SharedValueWriter(ValueWriter):
 
     The value that reaches the store last wins. The publisher of a will cannot wait for that before it publishes again,
     in another process. A will is therefore written at once, and so is any value that arrives during that write.
+
+    Any other write that is still waiting or under way could replace a newer value too, which is therefore repeated.
     """
 
     def __init__(self, hub: Hub, keep: Keep) -> None:
         super().__init__(hub, keep)
         self._urgent_writes: dict[ChannelKey, LastValue] = {}
         """The latest unfinished write of each channel's will, or of a value that has to follow the will."""
+        self._writes_under_way: Counter[ChannelKey] = Counter()
 
     def write_published(self, value: LastValue, arrived: bool, is_will: bool) -> None:
         # A write that waits for a leader can be overtaken by the other node's, so this node repeats the newer value.
-        if is_will or (value.realm, value.channel) in self._urgent_writes:
+        key = value.realm, value.channel
+        if is_will or key in self._urgent_writes:
             self._write_urgently(value)
-        elif not arrived:
+        elif not arrived or key in self._unwritten or key in self._writes_under_way:
+            # Dropping the older write would not do: two nodes could each drop theirs for the other's value.
             self.write(value)
+
+    def submit(self) -> None:
+        keys = list(self._unwritten)
+
+        def finished(error: RelayError | None) -> None:
+            for key in keys:
+                self._writes_under_way[key] -= 1
+                if not self._writes_under_way[key]:
+                    del self._writes_under_way[key]
+
+        if keys:
+            self._writes_under_way.update(keys)
+            self._callbacks.append(finished)
+        super().submit()
 
     def _write_urgently(self, value: LastValue) -> None:
         key = value.realm, value.channel

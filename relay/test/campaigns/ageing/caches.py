@@ -21,6 +21,7 @@ BOUNDS = (
     "relay.internode.lookups.occupancy.RECENT_CHANGES_MAX",
     "relay.core.channels.pattern_gaps.RECENT_MAX",
     "relay.core.channels.histories.POLICY_CACHE_MAX",
+    "relay.core.last_values.reader.SHOWN_MAX",
     "relay.core.hub.RULE_CACHE_MAX",
     "relay.dialects.mqtt.inbound.TOPICS_KNOWN_MAX",
     "relay.redis.history_subscriber.CHANNELS_IDLE_MAX",

@@ -267,11 +267,14 @@ class AcknowledgementTests(SynchronousTestCase):
 
     def protocols_that_waive_the_count(self):
         counts = []
-        peers = SimpleNamespace(send_event=lambda *args, count: counts.append(count))
+        peers = SimpleNamespace(
+            startup=SimpleNamespace(is_finished=True), send_event=lambda *args, count: counts.append(count)
+        )
 
         def forward(distributor, realm, events, requests, publisher, *args, **options):
             event, request = events.first, requests.first
-            publish_remote(SimpleNamespace(remote_nodes=peers), realm, event, request, False, publisher, None)
+            hub = SimpleNamespace(remote_nodes=peers, reachability=None)
+            publish_remote(hub, realm, event, request, False, publisher, None)
 
         self.patch(Distributor, "distribute", forward)
         waiving = []

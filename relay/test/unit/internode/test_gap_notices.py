@@ -4,6 +4,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.core.sessions.gap_notices import SESSIONS_PER_STEP, STEP_S
+from relay.internode import startup_sync
 from relay.test.support.clusters.migration import MigratingClient
 from relay.test.support.clusters.reachability import FORGET_S, ReachabilityCluster, count_notices
 from relay.test.support.fixtures.centrifuge import CentrifugeNode
@@ -12,6 +13,8 @@ from relay.test.support.fixtures.mqtt import MqttNode
 from relay.test.support.fixtures.resuming_client import ResumingClient
 from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
+from relay.wire.message import Message
+from relay.wire.runs import Run
 
 LONG_S = 2 * FORGET_S
 
@@ -188,6 +191,68 @@ class CatchUpTests(ClusterCase):
 
         self.cluster.cut_off = set()
         self.assertEqual(self.notices_of(self.ann), 1)
+
+
+class UnsureTests(ClusterCase):
+    """A client's reply counts the nodes to which its message could not even be sent."""
+
+    def unsure_of(self, kind, **fields):
+        self.cluster.partition(1)
+        seq = self.bob.send(kind, "news", b"x", **fields)
+        self.cluster.settle()
+        return self.bob.reply_to(seq).get(kinds.UNSURE)
+
+    def test_publication(self):
+        self.assertEqual(self.unsure_of(kinds.PUBLISH), 1)
+
+    def test_push_to_a_user(self):
+        self.assertEqual(self.unsure_of(kinds.PUSH, user="ann"), 1)
+
+    def test_push_to_a_session(self):
+        (session_id,) = self.cluster.cores[1].hub.sessions
+        self.assertEqual(self.unsure_of(kinds.PUSH, session=session_id), 1)
+
+    def test_push_to_everybody(self):
+        self.assertEqual(self.unsure_of(kinds.PUSH, all=True), 1)
+
+    def test_pushes_form_no_run(self):
+        self.cluster.partition(1)
+        core = self.cluster.cores[2]
+        (session,) = core.hub.sessions.values()
+        run = Run(Message(kinds.PUSH, "news", seq=1, fields={kinds.USER: "bob"}), [b"", b""], [1, 2], 0, False)
+        self.assertEqual(core.router.run_policy.length(session, run, None), 1)
+
+
+class StartingPublisherTests(ClusterCase):
+    """A plugin publishes on node 3, which has not met the others yet."""
+
+    def setUp(self):
+        super().setUp()
+        self.cluster.begin(3)
+        self.cluster.messages[3].remote_nodes.startup.begin(lambda: [1, 2], within_s=5)
+
+    def publish(self, *bodies):
+        for body in bodies:
+            self.cluster.cores[3].router.channels.publish_in_realm("default", Message(kinds.PUBLISH, "news", body))
+
+    def received_by(self, client):
+        self.cluster.join(3)
+        notices = self.notices_of(client)
+        return [event.body for event in client.receive(kinds.EVENT)], notices
+
+    def test_publications_wait_for_the_peers(self):
+        self.publish(b"1", b"2")
+        self.assertEqual(self.received_by(self.ann), ([b"1", b"2"], 0))
+
+    def test_publications_wait_for_shared_subscriptions(self):
+        member = self.subscribe("cat", "$group.workers.news")
+        self.publish(b"1")
+        self.assertEqual(self.received_by(member), ([b"1"], 0))
+
+    def test_too_many_publications_are_a_gap(self):
+        self.patch(startup_sync, "HELD_MAX", 2)
+        self.publish(b"1", b"2", b"3")
+        self.assertEqual(self.received_by(self.ann), ([], 1))
 
 
 class MigrationTests(SynchronousTestCase):

@@ -136,7 +136,7 @@ class HeldWillTests(StoredSessionCase):
 
     def cut_links(self):
         """Have node 1 count a node as unreachable."""
-        reachability = SimpleNamespace(count_unreachable=lambda: 1, reunion_count=0)
+        reachability = SimpleNamespace(count_unreachable=lambda: 1, unreachable_count=1, reunion_count=0)
         self.patch(self.all.cores[1].hub, "reachability", reachability)
 
     def restore_links(self):

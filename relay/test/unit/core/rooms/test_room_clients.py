@@ -75,7 +75,7 @@ class ReconnectTests(InProcessCase):
 
     def test_list_is_incomplete_only_while_a_node_is_unreachable(self):
         self.assertFalse(self.wait(self.client.rooms.list("race.*")).incomplete)
-        patch = self.patch(self.hub, "reachability", SimpleNamespace(count_unreachable=lambda: 1))
+        patch = self.patch(self.hub, "reachability", SimpleNamespace(count_unreachable=lambda: 1, unreachable_count=1))
         rooms = self.wait(self.client.rooms.list("race.*"))
         patch.restore()
         self.assertEqual(([listing.room for listing in rooms], rooms.incomplete), (["race.a"], True))
