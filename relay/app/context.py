@@ -133,8 +133,8 @@ class Context:
             extras: Message options such as ``ttl_ms`` and ``conflation_key``.
 
         Returns:
-            The number of sessions addressed and the number reached, on all nodes that answer. The message is never
-            stored in the user's inbox, whatever its ``level``.
+            The number of sessions addressed and the number reached, on all nodes that answer. Both are 0 if its
+            ``level`` or a rule in ``pushes`` has put the message into the user's inbox.
         """
         message = self._build_message(kinds.PUSH, name, value, metadata, extras)
         if extras.get("level"):

@@ -104,11 +104,8 @@ class PushRule(Section, frozen=True, kw_only=True):
 
     pattern: Annotated[Name, Meta(description="name or pattern of pushes")]
     inbox: Annotated[
-        Literal["never", "away", "unconfirmed", "always"],
-        Meta(
-            description="when the push goes into the user's inbox; `away`: if no connected session can receive it; "
-            "`unconfirmed`: also if the user's node does not answer, at the risk of a duplicate"
-        ),
+        Literal["never", "away", "always"],
+        Meta(description="when the push goes into the user's inbox; `away`: if no client confirms that it has it"),
     ] = "never"
 
 

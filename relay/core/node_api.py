@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,18 +16,23 @@ from relay import errors
 from relay.core.channels.histories import event_of
 from relay.core.channels.history_requests import next_cursor
 from relay.core.internode.outbound import CANNOT_RECEIVE, able_to_receive
+from relay.core.permissions import backend_permissions
 from relay.core.rpc.pending_calls import NodeCall
+from relay.core.sessions.in_process import ALL_PERMISSIONS
+from relay.core.sessions.internal_session import SEQ, InternalSession, helper_identity
 from relay.core.sessions.stored.subscriptions import find_encoding_error
 from relay.core.timestamps import check_ms
+from relay.hosting.awaiting import wait_for
 from relay.hosting.contexts import CURRENT_TRACE
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.interfaces import ICountingNode
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.util.coroutines import defer_outcome, start_coroutine
 from relay.wire import internode, kinds
+from relay.wire.binary import encode_frame
 from relay.wire.events import Event, History, compose
 from relay.wire.handshake import SubscribeOptions
-from relay.wire.internode import DeliveryTally, Done, NotHandedOn, Target
+from relay.wire.internode import Target
 from relay.wire.message import Message
 from relay.wire.names import check_pattern
 from relay.wire.typed.stored_values import check_stored_value
@@ -61,6 +66,7 @@ DEFAULT_REALM: Final = "default"
 """The realm of listeners that do not set one."""
 STALENESS_FIELDS: Final = frozenset((kinds.TTL_MS, kinds.CONFLATION_KEY))
 """Fields that allow a push to be dropped once it is stale."""
+_ALL_PERMISSIONS: Final = backend_permissions(ALL_PERMISSIONS, "")
 
 
 @implementer(ICountingNode)
@@ -84,7 +90,7 @@ class NodeApi:
         self._operate = operate
         self._router = router
         self._sessions = sessions
-        self._has_warned_of_level = False
+        self._idle_session: InternalSession | None = None
 
     def connect(self, **settings: Any) -> Deferred[Any]:
         """Open a client that is connected in process."""
@@ -95,7 +101,7 @@ class NodeApi:
         if session.ended:
             raise errors.NoReceiver("the session has ended")
         if message.fields is not None and message.fields.get(kinds.LEVEL):
-            self._warn_of_level(message)
+            raise errors.Unsupported("level 1 and 2 need a user as target, because an inbox belongs to the user")
         push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, seq=0)
         if push.flags or (push.fields is not None and not STALENESS_FIELDS.isdisjoint(push.fields)):
             self._hub.deliver(push, (session,))
@@ -131,52 +137,62 @@ class NodeApi:
     def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         """Send a push to all of a user's sessions, or only to ``device`` if it is not empty.
 
+        A failure that follows later, as when the user's inbox is full, is logged.
+
         Returns:
             The number of sessions that were addressed, and the number that the push reached. Each other process that is
             known to have the user, without a lookup, counts as one session.
         """
-        addressed, reached, _ = self._push_user(realm, user, device, message, done=None)
+        try:
+            reply = self._request_push(realm, user, device, message, kinds.NO_COUNT)
+        except errors.NoReceiver:
+            return 0, 0
+        if isinstance(reply, Message):
+            return _counts_of(reply)
+
+        start_coroutine(_log_if_failed(reply, user, message.name))
         peers = self._hub.remote_nodes
         host_count = 0 if peers is None else peers.find_known(realm, Target(internode.USER, user)).bit_count()
-        return addressed + host_count, reached + host_count
+        count = len(able_to_receive(self._sessions_of(realm, user, device), message)) + host_count
+        return count, count
 
     async def push_user_and_count(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
-        """Like ``push_user``, but wait for the other processes to count their sessions.
+        """Like ``push_user``, but wait for the other processes to count their sessions, or for the user's inbox.
 
         If ``message`` has the flag ``no_count``, wait only until it has been handed on. Raises ``Unavailable`` if it
         could not be.
         """
-        counted: Deferred[DeliveryTally] = Deferred()
-        addressed, reached, is_forwarded = self._push_user(realm, user, device, message, counted.callback)
-        tally = await PortableDeferred(counted) if is_forwarded else DeliveryTally()
-        if isinstance(tally.error, NotHandedOn):
-            raise tally.error
-        return addressed + tally.addressed, reached + tally.reached
+        try:
+            reply = self._request_push(realm, user, device, message)
+            if isinstance(reply, Message):
+                return _counts_of(reply)
+            return _counts_of(await PortableDeferred(start_coroutine(wait_for(reply))))
+        except errors.NoReceiver:
+            return 0, 0
 
-    def _push_user(
-        self, realm: str, user: str, device: str, message: Message, done: Done | None
-    ) -> tuple[int, int, bool]:
-        """Send a push. Return the local sessions addressed and reached, and whether ``done`` will be called."""
-        if message.fields is not None and message.fields.get(kinds.LEVEL):
-            self._warn_of_level(message)
-        count = not message.flags & kinds.NO_COUNT
-        flags = message.flags & ~kinds.NO_COUNT
-        push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, flags=flags, seq=0)
-        addressed = able_to_receive(self._sessions_of(realm, user, device), push)
-        peers = self._hub.remote_nodes
-        target = Target(internode.USER, user, device or None)
-        is_forwarded = peers is not None and peers.send_message(realm, target, push, None, done, count=count)
-        return len(addressed), self._hub.deliver(push, addressed), is_forwarded
+    def _request_push(
+        self, realm: str, user: str, device: str, message: Message, flags: int = 0
+    ) -> Message | Awaitable[Message]:
+        """Route a push as a client's is routed. See ``InternalSession.request`` for the result."""
+        fields = {**(message.fields or {}), kinds.USER: user}
+        if device:
+            fields[kinds.DEVICE] = device
+        if kinds.METADATA in fields:
+            encode_frame(Message(kinds.PUSH, fields=fields))  # The router relies on a decoder to have checked it.
+        push = Message(kinds.PUSH, message.name, message.body, message.codec, message.flags | flags, SEQ, fields)
 
-    def _warn_of_level(self, push: Message) -> None:
-        if self._has_warned_of_level:
-            return
-        self._has_warned_of_level = True
-        log.warn(
-            "the push {name} is not stored for an absent user, because the push methods of ctx and node ignore "
-            "`level`; to use the user's inbox, push with a client from node.connect()",
-            name=push.name,
-        )
+        session = self._idle_session
+        self._idle_session = None
+        if session is None or session.realm.name != realm:
+            session = InternalSession(self._hub, helper_identity(realm, _ALL_PERMISSIONS))
+        session.act_for(None)
+        if message.sender is not None:
+            session.sender = message.sender
+
+        reply = session.request(self._router.push_reserved if push.name[:1] == "$" else self._router.push, push)
+        if session.is_reusable and message.sender is None:
+            self._idle_session = session
+        return reply
 
     def _sessions_of(self, realm: str, user: str, device: str) -> list[Session]:
         local_realm = self._hub.realms.get(realm)
@@ -325,6 +341,19 @@ class NodeApi:
         if was_subscribed:
             self._sessions.memberships.change_soon(realm, user, channel, None)
         return was_subscribed
+
+
+def _counts_of(reply: Message) -> tuple[int, int]:
+    return reply.get(kinds.ADDRESSED, 0), reply.get(kinds.REACHED, 0)
+
+
+async def _log_if_failed(reply: Awaitable[Message], user: str, name: str) -> None:
+    try:
+        await reply
+    except errors.NoReceiver:
+        return  # The user is offline, and the push was not meant to be stored.
+    except errors.RelayError as error:
+        log.error("the push {name} to {user} has failed: {error}", name=name, user=user, error=str(error))
 
 
 def _check_query(realm: object, **numbers: object) -> None:

@@ -59,11 +59,13 @@ class ILocalNode(Interface):
     def publish(realm: str, event: Message) -> int:
         """Deliver ``event`` to the local subscribers of its channel, and return how many of them received it."""
 
-    def tell(realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
+    def tell(
+        realm: str, target: Target, message: Message
+    ) -> tuple[int, int] | Deferred[int] | Deferred[tuple[int, int]]:
         """Deliver ``message`` to ``target``.
 
         Return two numbers: the sessions to which the message was addressed, and the sessions that it reached. If the
-        message must be stored first, return a Deferred instead.
+        message must be stored or confirmed first, return a Deferred for both, or for one that stands for both.
         """
 
     def pull(realm: str, target: Target, message: Message, reply: Callable[[Message], object]) -> Callable[..., None]:

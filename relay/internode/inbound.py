@@ -155,7 +155,7 @@ class InboundDispatcher:
             self._send_counts(peer, number, *result)
         elif isinstance(result, Deferred):
             result.addCallbacks(
-                lambda reached: self._send_counts(peer, number, reached, reached),
+                lambda counts: self._send_counts(peer, number, *_as_pair(counts)),
                 lambda failure: self._send_error(peer, number, message, failure.value),
             ).addErrback(self._response_failed)
 
@@ -171,7 +171,8 @@ class InboundDispatcher:
             except msgspec.DecodeError as error:
                 raise RemoteProtocolError(f"a target that cannot be read: {error}") from None
             is_rival = target.what == internode.DEVICE_SESSION
-            if is_rival or target.journal_entry or target.session_id or target.move or target.credential:
+            has_id = target.offer or target.withdrawn_offer
+            if is_rival or has_id or target.journal_entry or target.session_id or target.move or target.credential:
                 return target  # used only once, so not worth caching
             if len(self._targets) >= codec.CACHED_ORIGINS_MAX:
                 self._targets.clear()
@@ -315,3 +316,8 @@ def _with_encoded_infos(listing: Members) -> Members:
 def _attach_trace_id(message: Message, correlation_id: str) -> None:
     """Attach the trace ID from the sending node, so that the message can be traced here too."""
     message.fields = {**(message.fields or {}), kinds.FOLLOWED: correlation_id}
+
+
+def _as_pair(counts: int | tuple[int, int]) -> tuple[int, int]:
+    """Return the numbers of sessions addressed and reached, which may be given as one."""
+    return (counts, counts) if isinstance(counts, int) else counts

@@ -23,6 +23,7 @@ from relay.core.authorization import USER_CHANNEL_PREFIX
 from relay.core.internode.peers import Hosts, OnPresence, OnRouted
 from relay.core.internode.round_trips import PING
 from relay.core.sessions.migration.barrier import AWAIT_ARRIVALS
+from relay.core.sessions.receipts import RECEIPT_S_MAX
 from relay.interfaces import ILocalNode
 from relay.interfaces.links import OnReply
 from relay.internode.backpressure import PeerBackpressure
@@ -146,7 +147,8 @@ class RemoteNodes:
         else:
             node_mask = self.find_known(realm, target)
         if node_mask:
-            self._send(node_mask, realm, message, _encode_target(target), sender, done, on_routed, count)
+            packed = _encode_target(target)
+            self._send(node_mask, realm, message, packed, sender, done, on_routed, count, TARGETED, wait_of(target))
         return node_mask != 0
 
     def when_routed(self, function: Callable[[], object]) -> None:
@@ -228,12 +230,14 @@ class RemoteNodes:
         on_routed: OnRouted | None,
         count: bool,
         op: int = TARGETED,
+        wait_s: float = 0.0,
     ) -> None:
         number = 0 if done is None else self._next_number(count)
         record = message_record(self._encode_realm(realm), message, target, number, op)
         if on_routed is not None:
             on_routed(node_mask.bit_count())
-        self._send_record(self._batcher.send, node_mask, record, number, realm, message, target, sender, done, count)
+        send = self._batcher.send
+        self._send_record(send, node_mask, record, number, realm, message, target, sender, done, count, wait_s)
 
     def _next_number(self, count: bool) -> int:
         """Return the query number for a message whose sender waits, or 0 if the peers need not answer it."""
@@ -251,9 +255,10 @@ class RemoteNodes:
         sender: Any,
         done: Done | None,
         count: bool,
+        wait_s: float,
     ) -> None:
         if done is not None and number:
-            self.queries.begin(number, node_mask, partial(report_tally, done))
+            self.queries.begin(number, node_mask, partial(report_tally, done), extra_s=wait_s)
 
         is_dropped = False
         for peer in self._peers.in_mask(node_mask):
@@ -535,6 +540,11 @@ class RemoteNodes:
         """
         peers = self._peers.in_mask(self._peers.usable_mask)
         return not any(peer.node < self.node_id and peer.info is not None and peer.info.reports for peer in peers)
+
+
+def wait_of(target: Target) -> float:
+    """Return how many seconds the peers may wait for their clients before they answer a message for ``target``."""
+    return RECEIPT_S_MAX if target.offer or target.only_receipts else 0.0
 
 
 def _encode_target(target: Target) -> bytes:

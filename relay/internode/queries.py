@@ -82,6 +82,7 @@ class PendingQueries:
         done: Callable[[PendingQuery], object],
         on_answer: OnAnswer | None = None,
         expires: bool = True,
+        extra_s: float = 0.0,
     ) -> None:
         """Start waiting for answers from the bitmask ``nodes``.
 
@@ -89,9 +90,10 @@ class PendingQueries:
             done: Called once, when every node has answered, been lost or timed out.
             on_answer: Called for each value that arrives, with the node (as a one-bit mask) and the value.
             expires: If False, wait for each node until it answers or is lost.
+            extra_s: How long the nodes may take in addition to the usual timeout.
         """
         # The next sweep may be imminent, so it does not count.
-        deadline = self._sweep_count + 1 + SWEEPS_PER_TIMEOUT if expires else NEVER
+        deadline = self._sweep_count + 1 + SWEEPS_PER_TIMEOUT + extra_s / self._sweep_s if expires else NEVER
         self._pending[number] = PendingQuery(nodes, done, on_answer, deadline)
         if not self._sweep_scheduled:
             self._sweep_scheduled = True

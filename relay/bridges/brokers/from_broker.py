@@ -17,7 +17,7 @@ from relay.config.bridges import Source
 from relay.core.auth.grant import check_user
 from relay.core.idempotency import KEY_BYTES_MAX
 from relay.core.permissions import Permissions
-from relay.core.queues.enqueue import inbox_of
+from relay.core.queues.enqueue import AT_MOST_ONCE, inbox_of
 from relay.dialects.payloads import is_json, require_json, text_or_raw
 from relay.interfaces.records import QueuePut
 from relay.wire import kinds, names, trace_context
@@ -98,6 +98,8 @@ class RecordImporter:
         """Send a message to a user's sessions, and fail if it may miss a node."""
         reachability = self._hub.reachability if self._backend.needs_all_nodes else None
         mark = 0 if reachability is None else reachability.require_all()
+        # The source's own setting `inbox` decides instead of the rules, because the broker is acknowledged at once.
+        message.fields = {**(message.fields or {}), kinds.LEVEL: AT_MOST_ONCE}
         self._node.push_user(self._config.realm, user, "", message)
         return None if reachability is None else Deferred.fromCoroutine(reachability.confirm(mark))
 

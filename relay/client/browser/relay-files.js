@@ -25,7 +25,11 @@ const DAMAGED_MAX = 3;
 const SKIPPED_SESSIONS_MAX = 16;
 const IDLE_MS = 30_000;
 const LONG_MS = 600_000;
-const CODES = { badName: 13, badBody: 14, refused: 24, noReceiver: 30, noProvider: 31, notFound: 35, limit: 41 };
+const CODES = {
+  badName: 13, badBody: 14, refused: 24, noReceiver: 30, noProvider: 31, providerLost: 32, deadline: 33, notFound: 35, limit: 41,
+};
+// The last two are what an offer ends with if the recipient's connection has died in silence.
+const AWAY_CODES = [CODES.noReceiver, CODES.noProvider, CODES.providerLost, CODES.deadline];
 const BAD_NAME = /^$|^[-. ]|[. ]$|[/\\:\p{Cc}\p{Cs}\p{Zl}\p{Zp}\p{Bidi_Control}]|^(con|prn|aux|nul|com[0-9¹²³]|lpt[0-9¹²³]) *(\.|$)/iu;
 
 const failure = (code, sentence, temporary = false) => new RequestError(sentence, CODES[code], temporary, "not_done");
@@ -214,7 +218,7 @@ export async function sendFile(client, file, to, options = {}) {
     try {
       return await carry(client, source, peer, options);
     } catch (error) {
-      if (store === "never" || ![CODES.noReceiver, CODES.noProvider].includes(error.code)) throw error;
+      if (store === "never" || !AWAY_CODES.includes(error.code)) throw error;
     } finally {
       peer.close();
     }

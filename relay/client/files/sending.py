@@ -104,6 +104,9 @@ async def send(
             except (errors.NoReceiver, errors.NoProvider) as error:
                 if store == "never":
                     raise type(error)(_describe_missing_receiver(to, error)) from None
+            except errors.DeadlineExceeded, errors.ProviderLost:  # The recipient's connection has died in silence.
+                if store == "never":
+                    raise
             else:
                 return None
             finally:

@@ -115,6 +115,11 @@ def remove_retired(tree: Tree) -> list[tuple[Path, str]]:
             del section["journal_bytes_max"]
             step = "delete the setting; a subscription with QoS 0 does not use the journal"
             refusals.append(((*path, "journal_bytes_max"), f"0 is not supported: {step}"))
+
+    for path, rule in _find_sections(tree, ["pushes", EACH_ENTRY]):
+        if rule.get("inbox") == "unconfirmed":
+            del rule["inbox"]
+            refusals.append(((*path, "inbox"), "`unconfirmed` is not supported: write `away`, which now does the same"))
     return [(path, f"{dotted(path)}: {message}") for path, message in refusals]
 
 

@@ -16,7 +16,6 @@ from relay.core.internode.outbound import (
     POSSIBLE_COPY_REPLY,
     able_to_receive,
     age_of,
-    has_connected_receiver,
     is_replicated,
     may_be_copy,
     receivers_of_broadcast,
@@ -25,6 +24,7 @@ from relay.core.internode.outbound import (
     run_commands,
 )
 from relay.core.presence.matches import list_matches
+from relay.core.queues.inbox_events import count_local_receipts
 from relay.core.realm import Realm
 from relay.core.rpc.rival_providers import RivalProviders
 from relay.core.sessions.migration.manager import MigrationManager
@@ -71,10 +71,10 @@ A message is forwarded when its receiver has just migrated. The limit prevents n
 directories from forwarding it forever.
 """
 
-Outcome = tuple[int, int] | Deferred[int]
+Outcome = tuple[int, int] | Deferred[int] | Deferred[tuple[int, int]]
 """The result of a delivery: the number of sessions addressed and the number reached.
 
-The result may instead be a Deferred that fires with the number of sessions reached.
+The result may instead be a Deferred that fires with both numbers, or with one that stands for both.
 """
 
 
@@ -131,15 +131,23 @@ class LocalNode:
     # --- one method for each kind of target -------------------------------------------------------------------------
 
     def _push_sessions(self, realm: str, target: Target, message: Message) -> Outcome:
+        if target.only_receipts:
+            return count_local_receipts(self._hub, realm, target.name)
+        if target.withdrawn_offer:
+            self._router.queues.away.withdraw_offer(target.withdrawn_offer)
+            return 0, 0
+
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
         sessions = able_to_receive(resolve_remote_target(self._hub, local_realm, target, "push", message.name), message)
-        if target.needs_connection and not has_connected_receiver(sessions, message):
-            return 0, 0
         if target.budget_name:
             self._hub.budgets.charge_backlogs(target.budget_name, sessions, message)
-        return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions, message))
+        receivers = self._fences.filter_receivers(sessions, message)
+        if not target.offer:
+            return len(sessions), self._hub.deliver(message, receivers)
+        confirmed = self._router.queues.away.deliver_offer(target.offer, message, list(receivers))
+        return confirmed.addCallback(lambda receipt_count: (len(sessions), receipt_count))
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
         local_realm = self._hub.realms.get(realm)
@@ -147,12 +155,6 @@ class LocalNode:
             return 0, 0
         sessions = receivers_of_broadcast(local_realm, target, message)
         return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions, message))
-
-    def _count_receivers(self, realm: str, target: Target, message: Message) -> Outcome:
-        local_realm = self._hub.realms.get(realm)
-        if local_realm is None:
-            return 0, 0
-        return int(has_connected_receiver(local_realm.users.get(target.name, ()), message)), 0
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
         if target.journal_entry:
@@ -416,7 +418,6 @@ def _is_in_use(session: Session) -> bool:
 
 _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]] = {
     internode.ALL: LocalNode._push_all,
-    internode.RECEIVERS: LocalNode._count_receivers,
     internode.PROCEDURE: LocalNode._push_procedure,
     internode.CHOSEN: LocalNode._publish_to_audience,
     internode.GROUP: LocalNode._publish_to_group,

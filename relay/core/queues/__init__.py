@@ -5,7 +5,7 @@
 
     queues          the entry point for sessions and for the node's own services
     enqueue         chooses the queue for a push and builds the record to store
-    away_pushes     pushes with the rule ``inbox: away``, stored if no session receives them
+    away_pushes     pushes with the rule ``inbox: away``, stored unless a client confirms them
     queue           one queue and its delivery loop
     limiter         limits a queue's running jobs and its starts per second
     consumers       client and in-process consumers, and their credits (prefetch)

@@ -17,9 +17,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-import msgspec
-from twisted.internet.defer import Deferred
-
 from relay import errors
 from relay.config import Config
 from relay.core.auth.grant import check_user
@@ -27,21 +24,15 @@ from relay.core.authorization import authorize
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FLAGS
 from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
-from relay.core.internode.peers import Hosts
 from relay.core.queues.cluster.requests import OWN_KEY
-from relay.core.queues.inbox_events import (
-    count_remote_receivers,
-    has_local_receiver,
-    is_user_reachable,
-    report_if_offline,
-)
+from relay.core.queues.inbox_events import report_if_offline
 from relay.core.queues.registry import INBOX, is_inbox
 from relay.core.queues.tracking.labels import require_shared_queues
 from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
 from relay.wire import kinds, names
 from relay.wire.binary import encode_frame
-from relay.wire.internode import USER, DeliveryTally, MeteredSender, Target
+from relay.wire.internode import USER, MeteredSender, Target
 from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message, Sender
 
@@ -50,7 +41,6 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.queues.registry import QueueRegistry
     from relay.core.sessions.session import Session
-    from relay.util.node_ids import NodeMask
 
 AT_MOST_ONCE: Final = 0
 AT_LEAST_ONCE: Final = 1
@@ -59,7 +49,6 @@ EXACTLY_ONCE: Final = 2
 OVERRIDING_FIELDS: Final = frozenset((kinds.LEVEL, kinds.QUEUE, kinds.SESSION, kinds.DEVICE))
 """The rules in ``pushes`` do not apply to a push that has one of these fields."""
 TIME_MS_MAX: Final = 2**53 - 1
-AWAY_POLICIES: Final = ("away", "unconfirmed")
 PUSHES_KNOWN_MAX: Final = 10_000
 """Maximum number of push names whose inbox policy is cached."""
 
@@ -67,6 +56,28 @@ PUSHES_KNOWN_MAX: Final = 10_000
 def inbox_of(user: str) -> str:
     """Return the name of a user's inbox in the store. It ends with the unmodified user name, so it is unique."""
     return f"{INBOX}.{user}"
+
+
+def finish_push(session: Session, message: Message, sequencer: FrameSequencer, put: QueuePut) -> None:
+    """Reply to a session's push, for which the store has reported ``put``, and let its later frames continue."""
+    hub = session.hub
+
+    def reply(error: errors.RelayError | None) -> None:
+        if error is not None:
+            hub.send_error(session, Message(kinds.PUSH, message.name, seq=message.seq), error)
+        elif message.seq:
+            fields = {kinds.OFFSET: put.number}
+            if put.repeated:
+                fields[kinds.REPEATED] = True
+            hub.send_reply(session, message.seq, fields)
+
+    reported = report_if_offline(hub, message, session.sender, put)
+    if reported is None:
+        reply(put.error)
+    else:
+        reported.addCallback(reply)
+    # This must not wait for the report, which may need a receipt from a connection that the sequencer has paused.
+    sequencer.end_writes(session)
 
 
 class EnqueueHandler:
@@ -127,59 +138,21 @@ class EnqueueHandler:
         check_user(user)
         return inbox_of(user)
 
-    def look_up_level(self, session: Session, message: Message) -> Deferred[Message] | None:
-        """Decide whether a push with the rule ``inbox: away`` is stored, if that requires looking its user up.
-
-        Returns:
-            None if ``queue_for`` can decide alone. Otherwise the push, which has an explicit level unless the decision
-            is left to the one process that has the user's sessions.
-        """
-        peers = self._hub.remote_nodes
-        fields = message.fields or {}
-        if peers is None or not peers.has_peers or not self.has_away_rule(message):
-            return None
-        realm = session.realm.name
-        user = fields[kinds.USER]
-        if has_local_receiver(self._hub, realm, user, message):
-            return None
-
-        def is_in_several_processes(nodes: NodeMask) -> bool:
-            return nodes.bit_count() + (user in session.realm.users) > 1
-
-        def with_level(level: int) -> Message:
-            return msgspec.structs.replace(message, fields={**fields, kinds.LEVEL: level})
-
-        def decide_by_tally(tally: DeliveryTally) -> Message:
-            may_be_connected = tally.addressed or tally.unsure or tally.error is not None
-            return with_level(AT_MOST_ONCE if may_be_connected else AT_LEAST_ONCE)
-
-        def decide_by_hosts(hosts: Hosts) -> Message | Deferred[Message]:
-            if not is_in_several_processes(hosts.known):
-                return message if hosts.known else with_level(AT_LEAST_ONCE)
-            # A disconnected session gets the push only if another one is connected, which its process cannot know.
-            return count_remote_receivers(self._hub, realm, user, message, hosts.known).addCallback(decide_by_tally)
-
-        is_unknown = not peers.knows_all_names and self.queue_for(session, message) is not None
-        if not is_unknown and not is_in_several_processes(peers.find_known(realm, Target(USER, user))):
-            return None
-        return peers.locate(realm, Target(USER, user)).addCallback(decide_by_hosts)
-
     def has_away_rule(self, message: Message) -> bool:
-        """Return whether the rule ``inbox: away``, or its variant ``unconfirmed``, applies to a push."""
+        """Return whether the rule ``inbox: away`` applies to a push."""
         fields = message.fields or {}
         is_for_user = kinds.USER in fields and OVERRIDING_FIELDS.isdisjoint(fields)
-        return is_for_user and self._inbox_policy(message.name) in AWAY_POLICIES
-
-    def stores_unconfirmed(self, message: Message) -> bool:
-        """Return whether a push is stored even if a node that has not answered may have delivered it."""
-        return self._inbox_policy(message.name) == "unconfirmed"
+        return is_for_user and self._inbox_policy(message.name) == "away"
 
     def _rule_requires_inbox(self, session: Session, message: Message, user: str) -> bool:
-        """Return whether a rule in ``pushes`` sends this push to the user's inbox."""
+        """Return whether a rule in ``pushes`` sends this push straight to the user's inbox."""
         policy = self._inbox_policy(message.name)
-        if policy in AWAY_POLICIES:
-            return not is_user_reachable(self._hub, session.realm.name, user, message)
-        return policy == "always"
+        if policy != "away":
+            return policy == "always"
+        if any(each.peer is not None and each.can_receive(message) for each in session.realm.users.get(user, ())):
+            return False
+        peers = self._hub.remote_nodes
+        return peers is None or not peers.find_possible(session.realm.name, Target(USER, user))
 
     def _inbox_policy(self, name: str) -> str:
         config = self._hub.config
@@ -194,24 +167,13 @@ class EnqueueHandler:
 
     def put(self, session: Session, message: Message, name: str) -> None:
         """Enqueue a session's push, and reply once it is stored."""
-        seq = message.seq
         hub = self._hub
-
-        def done(put: QueuePut) -> None:
-            if put.error is not None:
-                hub.send_error(session, Message(kinds.PUSH, message.name, seq=seq), put.error)
-            elif seq:
-                fields = {kinds.OFFSET: put.number}
-                if put.repeated:
-                    fields[kinds.REPEATED] = True
-                hub.send_reply(session, seq, fields)
-            self._sequencer.end_writes(session)
-
         # Idempotency keys are scoped to the user, and shared by that user's sessions.
         key = message.get(kinds.IDEMPOTENCY_KEY, "")
         check_key(key)
         key = f"{session.user}\n{key}" if key else ""
         metered = None if session.budget_owner is None else hub.budgets.describe_sender(session, message)
+        done = partial(finish_push, session, message, self._sequencer)
         self.store(session.realm.name, name, message, session.sender, key, done, by=session, metered=metered)
         self._sequencer.begin_writes(session, QUEUE)
 
@@ -249,8 +211,6 @@ class EnqueueHandler:
         queue = registry.find(realm, name)
         rule = registry.rule(name) if queue is None else queue.rule
         put = self._build_put(realm, name, rule, message, encode_frame(to_store), key, key_s)
-        if hub.on_lifecycle_event is not None and name.startswith(f"{INBOX}."):
-            done = partial(self._finish_inbox_put, name.removeprefix(f"{INBOX}."), to_store, done)
         if metered is None:
             registry.put(registry.get(realm, name) if queue is None else queue, put, done)
         else:
@@ -266,13 +226,6 @@ class EnqueueHandler:
         if registry.find(put.realm, put.queue) is None:
             registry.check_room_for_metered_sender()
         registry.put(registry.get(put.realm, put.queue), put, done, sender)
-
-    def _finish_inbox_put(self, user: str, message: Message, done: Callable[[QueuePut], None], put: QueuePut) -> None:
-        recorded = report_if_offline(self._hub, user, message, put)
-        if recorded is None:
-            done(put)
-        else:
-            recorded.addCallback(lambda error: done(msgspec.structs.replace(put, error=error)))
 
     def _build_put(
         self, realm: str, name: str, rule: QueueRule, message: Message, frame: bytes, key: str, key_s: float

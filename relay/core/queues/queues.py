@@ -15,14 +15,17 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from twisted.logger import Logger
 
 from relay import errors
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.queues.admin import QueueAdmin
+from relay.core.queues.away_pushes import AwayPushes
 from relay.core.queues.cluster.freshness import Freshness
 from relay.core.queues.consumers import Delivery, LocalConsumer
 from relay.core.queues.enqueue import EnqueueHandler
+from relay.core.queues.inbox_events import report_if_offline
 from relay.core.queues.registry import QueueRegistry
 from relay.core.queues.schedules import Scheduler
 from relay.core.queues.sessions import QueueSessions
@@ -57,6 +60,7 @@ class Queues:
         self._hub = hub
         self.registry = QueueRegistry(hub, publish)
         self.puts = EnqueueHandler(hub, self.registry, sequencer)
+        self.away = AwayPushes(hub, self.push)
         self.admin = QueueAdmin(hub, self.registry)
         hosted = self.hosted = QueueSessions(hub, self.registry)
         """The consumers of the queues that this node leads. A standalone node leads all queues."""
@@ -201,10 +205,20 @@ class Queues:
             key: An idempotency key.
             key_s: How many seconds to remember the key. The queue's ``idempotency_s`` applies if it is longer.
         """
+
+        def stored(put: QueuePut) -> None:
+            reported = report_if_offline(self._hub, message, message.sender, put)
+            if done is None:
+                return
+            if reported is None:
+                done(put)
+            else:
+                reported.addCallback(lambda error: done(msgspec.structs.replace(put, error=error)))
+
         if self.proxy is not None:
-            self.proxy.put(realm, name, message, done or (lambda put: None), key, key_s)
+            self.proxy.put(realm, name, message, stored, key, key_s)
         else:
-            self.puts.store(realm, name, message, message.sender, key, done or (lambda put: None), key_s)
+            self.puts.store(realm, name, message, message.sender, key, stored, key_s)
 
     def consume(
         self, realm: str, name: str, on_delivery: Callable[[Delivery], None], credits: int, lease_s: float | None = None

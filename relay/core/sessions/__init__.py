@@ -3,6 +3,7 @@
 admission, drain            accepting connections, and disconnecting them gradually
 call_drain                  finishing the running calls before a stopping node disconnects
 connection, welcome         the handshake and heartbeats of one connection
+receipts                    asking a client to confirm what it was sent
 login                       the steps from a hello to an open session
 login_claim                 who a client claimed to be, for the log of failed logins
 login_subscriptions         recovery and join events for the channels that a login lists

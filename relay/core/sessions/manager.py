@@ -87,8 +87,7 @@ class SessionManager:
         self.bind_notices = BindNotices(hub)
         self.memberships = Memberships(hub, router.channels)
         self.detached_count = 0
-        self.connections: dict[Session, Connection] = {}
-        """The open connection of each attached session."""
+        self.connections = hub.connections
         self.wills = Wills(
             hub, router, lambda session: self.persistence.will_changed(session), lambda: self.persistence.replicated
         )

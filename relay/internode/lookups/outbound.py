@@ -24,7 +24,7 @@ from relay.internode.lookups.forwarding import NamedRecord
 from relay.internode.lookups.hosts import HostResolver, key_of_channel, key_of_session
 from relay.internode.lookups.occupancy import OccupancyReporter
 from relay.internode.lookups.rounds import LookupRounds
-from relay.internode.outbound import RemoteNodes
+from relay.internode.outbound import RemoteNodes, wait_of
 from relay.internode.peers import PeerNodes
 from relay.internode.remote_presence import RemotePresence
 from relay.util.node_ids import NodeId, NodeMask
@@ -155,7 +155,9 @@ class LookupRemoteNodes(RemoteNodes):
             key = USER, realm, target.name or anonymous_user(target.device or "")
         else:
             return super().send_message(realm, target, message, sender, done, on_routed)
-        return self._send_by_name(TARGETED, realm, key, flag, message, encode(target), sender, done, on_routed, count)
+        return self._send_by_name(
+            TARGETED, realm, key, flag, message, encode(target), sender, done, on_routed, count, wait_of(target)
+        )
 
     def _send_by_name(
         self,
@@ -169,6 +171,7 @@ class LookupRemoteNodes(RemoteNodes):
         done: Done | None,
         on_routed: OnRouted | None,
         count: bool,
+        wait_s: float = 0.0,
     ) -> bool:
         if not self._peers.usable_mask:
             return False
@@ -188,7 +191,7 @@ class LookupRemoteNodes(RemoteNodes):
                 on_routed(node_mask.bit_count())
             if node_mask:
                 send = self._batcher.send_now
-                self._send_record(send, node_mask, record, number, realm, message, target, sender, done, count)
+                self._send_record(send, node_mask, record, number, realm, message, target, sender, done, count, wait_s)
             elif done is not None:
                 done(EMPTY_TALLY)
 
@@ -198,7 +201,7 @@ class LookupRemoteNodes(RemoteNodes):
             # Race with a new subscriber, which is listed and then reads the last value. Storing before the lookup
             # ensures that at least one side sees the other.
             self._rounds.read_after_stores(key, looked_up)
-        elif flag == HERE and kind != SESSION and message.kind != kinds.UPDATED and on_routed is None:
+        elif flag == HERE and kind != SESSION and message.kind != kinds.UPDATED and on_routed is None and not wait_s:
             self._rounds.route(NamedRecord(key, record, number, done), looked_up)
         else:
             self._rounds.read(key, looked_up)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from relay.admin.handlers.webhooks import without_secrets
 from relay.admin.schema.webhooks import WebhookShown
 from relay.config import Config
+from relay.core.lifecycle_events import OFFLINE_MESSAGE
 from relay.core.lifecycle_subjects import SubjectFinder
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
@@ -64,7 +65,7 @@ class WebhookService(NodeService):
         """
         core = self._node[CoreService]
         destinations: list[Webhook | Sink] = [*config.webhooks, *self._sink_configs]
-        is_awaited = any(destination.store_before_ack for destination in destinations)
+        is_awaited = any(OFFLINE_MESSAGE in destination.events for destination in destinations)
         if not self._node.owns_data:
             from relay.node.workers.links import WorkerLinkService
 

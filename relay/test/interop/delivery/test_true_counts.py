@@ -30,6 +30,7 @@ from relay.test.interop.delivery.receivers import (
     PUSHES,
     RECEIVERS,
     SERVER_SUBSCRIPTIONS,
+    Relay,
     listeners,
 )
 from relay.test.support.fixtures.token import SECRET
@@ -185,12 +186,12 @@ class Crossing:
         self._logs[receiver].clear()
         return count
 
-    def compare(self, receiver, way, origin, answer, received, expected):
-        if answer != expected or received != expected.reached:
+    def compare(self, receiver, way, origin, answer, received, expected, copies=None):
+        if answer != expected or received != (expected.reached if copies is None else copies):
             label = f"{type(receiver).__name__}, {way} from {origin}"
             self.problems.append(f"{label}: answered {answer}, received {received}, expected {expected}")
 
-    async def try_way(self, receiver, way, expected):
+    async def try_way(self, receiver, way, expected, copies=None):
         """Send from each node. Return the values whose answers say that they are stored."""
         stored = []
         for origin, sender in self.senders.items():
@@ -198,7 +199,8 @@ class Crossing:
             answer = await way(sender, receiver, value)
             if way is Sender.job and expected.reached:
                 await self._wait_for(receiver, value["marker"])  # A job is acknowledged before it is delivered.
-            self.compare(receiver, way.__name__, origin, answer, await self.count_received(receiver, value), expected)
+            received = await self.count_received(receiver, value)
+            self.compare(receiver, way.__name__, origin, answer, received, expected, copies)
             if isinstance(answer, Answer) and answer.is_stored:
                 stored.append(value)
         return stored
@@ -233,7 +235,8 @@ class Crossing:
         stored = await self.try_way(receiver, Sender.inbox_message, Answer(0, is_stored=True))
         for way in AWAY_WAYS:
             is_received = LIVE_WAYS[way] <= set(receiver.receives)
-            stored += await self.try_way(receiver, way, Answer(int(is_received), not is_received))
+            is_confirmed = isinstance(receiver, Relay)  # The other protocols have no receipts.
+            stored += await self.try_way(receiver, way, Answer(int(is_confirmed), not is_confirmed), int(is_received))
         await self.check_stored(receiver, "$inbox", stored)
 
     async def try_with_a_second_device(self, receiver):

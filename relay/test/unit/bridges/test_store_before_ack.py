@@ -204,8 +204,10 @@ class WebhookTests(AcknowledgementCase):
         self.store.advance()
         self.assertEqual(self.outcome_of(seq), "acknowledged")
 
-    def test_message_for_a_connected_user_does_not_wait(self):
-        self.assertEqual(self.outcome_of(self.push("ann")), "acknowledged")
+    def test_message_for_a_connected_user_waits_only_for_the_receipt(self):
+        seq = self.push("ann")
+        self.ann.answer_pings()
+        self.assertEqual(self.outcome_of(seq), "acknowledged")
 
     def test_failed_write_fails_the_message(self):
         self.store.error = Full("the disk is full")

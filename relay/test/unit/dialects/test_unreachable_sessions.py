@@ -1,8 +1,9 @@
 """Tests sessions that cannot receive a message, in cases that ``test_true_counts`` does not reach with real clients."""
 
+from twisted.internet.defer import succeed
+
 from relay.config import Config
 from relay.config.queues import PushRule
-from relay.core.internode import inbound
 from relay.core.lifecycle_events import OFFLINE_MESSAGE
 from relay.dialects.mqtt.codec import PACKET_MAX
 from relay.test.support.clusters.message_cases import MessageTestCase
@@ -10,7 +11,7 @@ from relay.test.support.fixtures.mqtt import V5, MqttNode, subscribe
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.support.samples.wamp_codes import REGISTER
-from relay.wire import internode, kinds
+from relay.wire import kinds
 
 CONFIG = Config(pushes=(PushRule(pattern="chat.*", inbox="away"),))
 
@@ -22,7 +23,7 @@ class UnreachableSessionTests(MessageTestCase):
         self.home = QueueCore(config=CONFIG, prefix="s1")
         self.cluster(2, CONFIG, made=[self.home])
         self.events = []
-        self.home.hub.on_lifecycle_event = self.events.append
+        self.home.hub.store_lifecycle_event = lambda event, *_: succeed(self.events.append(event))
         self.ann = self.all.connect(1, "ann")
 
     def bind_newest_session(self, node):
@@ -104,24 +105,8 @@ class UnreachableSessionTests(MessageTestCase):
         self.send(kinds.PUSH, "note", user="bob", level=1)
         self.assertEqual(self.offline_messages(), ["note"])
 
-    def test_offline_message_is_reported_only_if_no_remote_session_can_receive(self):
-        client = self.connect_wamp(2)
-        client.send(REGISTER, 1, {}, "provided")
-        self.settle()
-        client.receive()
-        for name in ("provided", "other"):
-            self.send(kinds.PUSH, name, user="bob", level=1)
-        self.assertEqual((self.offline_messages(), client.receive()), (["other"], []))
-
     def test_offline_message_is_reported_for_a_remote_session_that_waits_to_be_resumed(self):
         self.all.connect(2, "bob", features=["resume"]).disconnect()
         self.settle()
         self.send(kinds.PUSH, "note", user="bob", level=1)
         self.assertEqual(self.offline_messages(), ["note"])
-
-    def test_node_that_cannot_be_asked_is_assumed_to_have_a_receiver(self):
-        handlers = {kind: handler for kind, handler in inbound._HANDLERS.items() if kind != internode.RECEIVERS}
-        self.patch(inbound, "_HANDLERS", handlers)
-        bob = self.all.connect(2, "bob")
-        self.send(kinds.PUSH, "note", user="bob", level=1)
-        self.assertEqual((self.offline_messages(), bob.receive(kinds.PUSH)), ([], []))

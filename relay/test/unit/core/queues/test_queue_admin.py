@@ -219,9 +219,12 @@ class TargetTests(SynchronousTestCase):
         rules = (PushRule(pattern="mail.**", inbox="always"), PushRule(pattern="call.*", inbox="away"))
         core = QueueCore(config=Config(pushes=rules))
         ann = core.connect("ann")
+        bob = None
 
         def stored(name, **more):
             seq = ann.send(kinds.PUSH, name, user="bob", **more)
+            if bob is not None:
+                bob.answer_pings()
             core.turn()
             return kinds.OFFSET in (ann.reply_to(seq).fields or {})
 
