@@ -51,6 +51,7 @@ from relay.config.bridges import Sink as SinkConfig
 from relay.config.webhooks import Webhook as WebhookConfig
 from relay.core.auth.grant import secret_text
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
+from relay.core.losses import LossReports
 from relay.core.metrics import DeliveryCounts, Metrics
 from relay.core.outbox_confirmation import gather_writes
 from relay.core.outbox_store import OutboxStore
@@ -142,6 +143,7 @@ class WebhookSender:
             later=lambda function: dispatcher.clock.callLater(0, function),
             counts=counts,
             changed=self._send,
+            losses=dispatcher.losses,
         )
 
     def start(self) -> None:
@@ -349,6 +351,7 @@ class WebhookDispatcher(Service):
         random: Callable[[], float],
         random_bytes: Callable[[int], bytes],
         metrics: Metrics,
+        losses: LossReports,
     ) -> None:
         self.store = store
         self.agent = agent
@@ -356,6 +359,7 @@ class WebhookDispatcher(Service):
         self.wheel = wheel
         self.unix_time = unix_time
         self.random = random
+        self.losses = losses
         self._metrics = metrics
         self._id_prefix = random_bytes(ID_BYTES).hex()
         self._event_count = 0

@@ -67,10 +67,14 @@ class Route(Section, frozen=True, kw_only=True):
     dead_topic: Annotated[
         str,
         Meta(
-            description="dead-letter topic for undeliverable messages; empty: they are counted and dropped, or "
-            "in PostgreSQL moved to `TABLE_failed`"
+            description="the broker's topic for undeliverable messages; empty: they stay in relay, or in PostgreSQL "
+            "move to `TABLE_failed`"
         ),
     ] = ""
+    keep_undeliverable: Annotated[
+        bool,
+        Meta(description="keep what no `dead_topic` takes in the queue `undeliverable.NAME`; off: drop and report it"),
+    ] = True
     batch_max: Annotated[int, Meta(ge=1, le=10_000, description="messages in flight")] = 200
     retry_s_min: Annotated[
         PositiveSeconds, Meta(description="initial retry delay, with jitter; doubles after each failure")
@@ -147,11 +151,11 @@ class Sink(Route, frozen=True, kw_only=True):
         bool,
         Meta(
             description="acknowledge a durable publication, or a message that causes an `offline_message`, only once "
-            "the outbox has stored it"
+            "the outbox has stored it; off: a crash or a full outbox can lose it"
         ),
-    ] = False
-    pending_max: Annotated[Positive, Meta(description="messages in the outbox; more are dropped and counted")] = 100_000
-    pending_bytes_max: Annotated[Positive, Meta(description="bytes in the outbox; more are dropped and counted")] = (
+    ] = True
+    pending_max: Annotated[Positive, Meta(description="messages in the outbox; more are refused or dropped")] = 100_000
+    pending_bytes_max: Annotated[Positive, Meta(description="bytes in the outbox; more are refused or dropped")] = (
         67_108_864
     )
     client_percent: Annotated[

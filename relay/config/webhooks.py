@@ -44,7 +44,7 @@ class Webhook(Section, frozen=True, kw_only=True):
     ] = ("**",)
     store_before_ack: Annotated[
         bool, Meta(description="acknowledge a message to an inbox only once its `offline_message` is stored")
-    ] = False
+    ] = True
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a response")] = 10.0
     retry_s_min: Annotated[
         PositiveSeconds, Meta(description="initial retry delay, with jitter; doubles after each failure")

@@ -17,6 +17,7 @@ classes represents one connection, and never retries. The module ``reconnect`` a
 When a broker rejects a whole batch, ``batches`` finds the record that caused the rejection.
 
 Other modules:
+    dead_letters                     keeps undeliverable messages in a queue
     endpoints                        connection helpers, and a thread for blocking libraries
     exclusive                        runs a source on only one node at a time
     former_topics                    remembers what a source used to read, so that old subscriptions can be removed

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.task import deferLater
 
+from relay.bridges.brokers.dead_letters import DeadLetterQueue
 from relay.bridges.brokers.interfaces import IDLE_S, ConnectionParams
 from relay.bridges.brokers.source import Deliver, Source
 from relay.config.bridges import Source as SourceConfig
@@ -46,8 +47,16 @@ class ExclusiveSource(Source):
     ``module`` is the broker's module. It must provide ``FormerSession`` in addition to ``Reader``.
     """
 
-    def __init__(self, config: SourceConfig, params: ConnectionParams, module: Any, deliver: Deliver, hub: Hub) -> None:
-        super().__init__(config, params, module, deliver)
+    def __init__(
+        self,
+        config: SourceConfig,
+        params: ConnectionParams,
+        module: Any,
+        deliver: Deliver,
+        dead_letters: DeadLetterQueue,
+        hub: Hub,
+    ) -> None:
+        super().__init__(config, params, module, deliver, dead_letters)
         self._hub = hub
         self._procedure = f"$source.{params.shared_name}"
         self._drained = False

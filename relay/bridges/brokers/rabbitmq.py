@@ -27,6 +27,7 @@ from relay.bridges.brokers.interfaces import (
     IWriter,
     PacketHandler,
     RecordRejection,
+    UnreadableRecord,
 )
 from relay.bridges.brokers.reconnect import ReceiveBuffer, log
 from relay.config.bridges import Route, Sink, Source
@@ -230,6 +231,7 @@ class Reader:
         queue = self._name if config.exchange else config.topic
         await connection.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
         channel.add_on_cancel_callback(lambda frame: self._receive_buffer.lost(f"the queue {queue} is gone"))
+        self._accept_undecodable_messages(channel)
         await connection.wait(channel.basic_consume, queue, self._on_message)
 
     async def read(self) -> list[BrokerRecord]:
@@ -270,6 +272,21 @@ class Reader:
                     exchange=exchange,
                     queue=queue,
                 )
+
+    def _accept_undecodable_messages(self, channel: Any) -> None:
+        """Make a dead letter of a message whose headers nest too deeply, which pika would have the broker discard."""
+        on_deliver = channel._on_deliver  # noqa: SLF001 - pika has no hook for this
+
+        def deliver(method_frame: Any, header_frame: Any, body: bytes) -> None:
+            if header_frame.decode_error is None:
+                on_deliver(method_frame, header_frame, body)
+                return
+            method = method_frame.method
+            topic = _to_text(method.routing_key) or self._config.topic
+            reason = f"its headers cannot be read: {header_frame.decode_error}"
+            self._receive_buffer.add(UnreadableRecord(topic, body, ack_handle=method.delivery_tag, reason=reason))
+
+        channel._on_deliver = deliver  # noqa: SLF001 - as above
 
     def _on_message(self, channel: object, method: Any, properties: Any, body: bytes) -> None:
         raw_headers = (properties.headers or {}).items()

@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
+from relay.bridges.brokers.dead_letters import DeadLetterQueue
 from relay.bridges.brokers.interfaces import ORIGIN, BrokerRecord, ConnectionParams, IWriter, RecordRejection
 from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
 from relay.config.bridges import Sink as SinkConfig
@@ -40,7 +41,7 @@ class Feed(Protocol):
         """Record the results of a batch.
 
         Both arguments have one item per record. ``rejections`` holds the record's rejection, or None if it was written.
-        ``dead_lettered`` is True if the record was written to the dead-letter topic.
+        ``dead_lettered`` is True if the record was kept as a dead letter.
         """
 
     def renew(self) -> None:
@@ -57,6 +58,7 @@ class Sink(ReconnectingService):
         module: The broker's module, which provides ``Writer``.
         wakeup: Signalled when ``feed`` may have new records.
         counts: Delivery counters, shared with the feed.
+        dead_letters: Keeps what cannot be sent. None if the feed is a queue, which has dead letters of its own.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class Sink(ReconnectingService):
         feed: Feed,
         wakeup: Wakeup,
         counts: DeliveryCounts,
+        dead_letters: DeadLetterQueue | None,
     ) -> None:
         super().__init__(params, f"{params.broker.kind} sink {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
@@ -74,6 +77,7 @@ class Sink(ReconnectingService):
         self._module = module
         self._wakeup = wakeup
         self._feed = feed
+        self._dead_letters = dead_letters
 
     async def serve(self) -> None:
         writer: IWriter
@@ -115,27 +119,36 @@ class Sink(ReconnectingService):
     async def _dead_letter(
         self, writer: IWriter, records: Sequence[BrokerRecord], rejections: list[RecordRejection | None]
     ) -> list[bool]:
-        """Write unsendable records to the dead-letter topic. If that fails temporarily, they are retried later."""
+        """Write unsendable records to the dead-letter topic, or else to the dead-letter queue.
+
+        If that fails temporarily, they are retried later.
+        """
         dead_lettered = [False] * len(records)
-        topic = self.config.dead_topic
         reasons = {
             index: rejection.reason
             for index, rejection in enumerate(rejections)
             if rejection is not None and rejection.is_permanent
         }
-        if not topic or not reasons:
-            return dead_lettered
 
-        group = self.params.broker.group
-        letters = [dead_letter(topic, records[index], reason, group) for index, reason in reasons.items()]
-        results = await self.write(writer, letters, self._feed.renew)
-        for index, rejection in zip(reasons, results, strict=True):
-            if rejection is None:
-                dead_lettered[index] = True
-                continue
-            self.warn_throttled("dead", f"dead_topic {topic}: {rejection.reason}")
-            if not rejection.is_permanent:
-                rejections[index] = rejection
+        def record_outcomes(results: Sequence[RecordRejection | None], label: str) -> None:
+            for index, rejection in zip(list(reasons), results, strict=True):
+                if rejection is None:
+                    dead_lettered[index] = True
+                    del reasons[index]
+                    continue
+                self.warn_throttled("dead", f"{label}: {rejection.reason}")
+                if not rejection.is_permanent:
+                    rejections[index] = rejection
+                    del reasons[index]
+
+        topic = self.config.dead_topic
+        if reasons and topic:
+            group = self.params.broker.group
+            letters = [dead_letter(topic, records[index], reason, group) for index, reason in reasons.items()]
+            record_outcomes(await self.write(writer, letters, self._feed.renew), f"dead_topic {topic}")
+        if reasons and self._dead_letters is not None:
+            kept = await self._dead_letters.keep([(records[index], reason) for index, reason in reasons.items()])
+            record_outcomes(kept, "a dead letter is not kept")
         return dead_lettered
 
 

@@ -2,7 +2,7 @@
 
 A record may fail temporarily, because the store is full or unavailable. It is then retried indefinitely with backoff,
 and later batches wait in the broker. A record that fails permanently, because of a bad name or size, goes to the
-dead-letter topic or is counted and dropped.
+dead-letter topic, or else to the ``DeadLetterQueue``.
 
 A record is held back while an earlier one with the same topic and key waits for a retry. The first attempt submits the
 whole batch at once, because a write for each record would be many times slower. A retry is likely to fail again, so it
@@ -23,6 +23,7 @@ from twisted.internet.defer import Deferred, DeferredList, fail, succeed
 from twisted.python.failure import Failure
 
 from relay import errors
+from relay.bridges.brokers.dead_letters import DeadLetter, DeadLetterQueue
 from relay.bridges.brokers.interfaces import (
     IDLE_S,
     ORIGIN,
@@ -59,11 +60,19 @@ class Source(ReconnectingService):
         deliver: Delivers one record; see ``RecordImporter.deliver``.
     """
 
-    def __init__(self, config: SourceConfig, params: ConnectionParams, module: Any, deliver: Deliver) -> None:
+    def __init__(
+        self,
+        config: SourceConfig,
+        params: ConnectionParams,
+        module: Any,
+        deliver: Deliver,
+        dead_letters: DeadLetterQueue,
+    ) -> None:
         super().__init__(params, f"{params.broker.kind} source {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self._module = module
         self._deliver = deliver
+        self._dead_letters = dead_letters
         self._recent: BoundedTable[tuple[str, int], None] = BoundedTable(RECENT_BATCHES * config.batch_max)
         self._retry_reason = ""
 
@@ -109,7 +118,7 @@ class Source(ReconnectingService):
                     self.up = False
 
         records = [record for record in records if self._is_new(record)]
-        dead: list[tuple[BrokerRecord, str]] = []
+        dead: list[DeadLetter] = []
         failures = 0
         while unacknowledged:
             self.counts.waiting = len(unacknowledged)
@@ -138,7 +147,7 @@ class Source(ReconnectingService):
         return not record.id or _fingerprint(record) not in self._recent
 
     async def _store(
-        self, records: list[BrokerRecord], dead: list[tuple[BrokerRecord, str]], blocked: set[OrderKey]
+        self, records: list[BrokerRecord], dead: list[DeadLetter], blocked: set[OrderKey]
     ) -> list[BrokerRecord]:
         """Try once to store each record, and return the records that must be retried.
 
@@ -165,9 +174,10 @@ class Source(ReconnectingService):
                 self._retry_reason = str(error) or error.label
                 to_retry.append(record)
             else:
-                topic = self.config.dead_topic
-                fate = f"goes to {topic}" if topic else "is dropped (there is no dead_topic)"
-                self.warn_throttled("dead", f"{record.id or 'a message'} from {record.topic!r} {fate}: {error}")
+                place = self.config.dead_topic or f"the queue {self._dead_letters.name}"
+                self.warn_throttled(
+                    "dead", f"{record.id or 'a message'} from {record.topic!r} goes to {place}: {error}"
+                )
                 dead.append((record, str(error)))
         return to_retry
 
@@ -209,8 +219,8 @@ class Source(ReconnectingService):
         if record.id:
             self._recent[_fingerprint(record)] = None
 
-    async def _dead_letter(self, dead: list[tuple[BrokerRecord, str]], failures: int) -> list[tuple[BrokerRecord, str]]:
-        """Write records to the dead-letter topic, or drop them if no such topic is configured.
+    async def _dead_letter(self, dead: list[DeadLetter], failures: int) -> list[DeadLetter]:
+        """Write records to the dead-letter topic, or else to the dead-letter queue.
 
         Return the records that must be retried.
         """
@@ -228,17 +238,26 @@ class Source(ReconnectingService):
                     raise
                 rejections = [RecordRejection(str(error))] * len(dead)
 
+        outcomes = list(rejections)
+        refused = [index for index, rejection in enumerate(outcomes) if rejection and rejection.is_permanent]
+        for index, outcome in zip(
+            refused, await self._dead_letters.keep([dead[each] for each in refused]), strict=True
+        ):
+            outcomes[index] = outcome
+
         to_retry = []
-        for (record, reason), rejection in zip(dead, rejections, strict=True):
-            if rejection is None or rejection.is_permanent:
-                self.counts.dropped["dead" if rejection is None else "refused"] += 1
-                if topic and rejection is not None:
-                    outcome = f"is dropped, because dead_topic {topic} rejected it: {rejection.reason}"
-                    self.warn_throttled("dropped", f"{record.id or 'a message'} from {record.topic!r} {outcome}")
+        for (record, reason), rejection in zip(dead, outcomes, strict=True):
+            if rejection is None:
+                self.counts.dropped["dead"] += 1
+                self._remember(record)
+            elif rejection.is_permanent:
+                self.counts.dropped["refused"] += 1
+                outcome_text = f"is dropped: {rejection.reason}"
+                self.warn_throttled("dropped", f"{record.id or 'a message'} from {record.topic!r} {outcome_text}")
                 self._remember(record)
             else:
-                self.warn_throttled("dead_topic", f"waiting for dead_topic {topic}: {rejection.reason}")
-                self._retry_reason = f"dead_topic {topic}: {rejection.reason}"
+                self._retry_reason = f"dead_topic {topic}: {rejection.reason}" if topic else rejection.reason
+                self.warn_throttled("dead_topic", f"waiting for {self._retry_reason}")
                 to_retry.append((record, reason))
         if to_retry:
             self.counts.failed += 1

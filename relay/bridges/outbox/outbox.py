@@ -27,6 +27,8 @@ from twisted.logger import Logger
 
 from relay.bridges.outbox.fair_share import FairShare
 from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry, OutboxPartitions
+from relay.core.lifecycle_events import MESSAGES_DROPPED
+from relay.core.losses import LossReports
 from relay.core.metrics import DeliveryCounts
 from relay.core.outbox_store import ISharedOutboxStore, OutboxStore
 from relay.core.queues.registry import WEBHOOKS
@@ -53,6 +55,9 @@ A batch that the receiver explicitly rejects is split immediately, regardless of
 A batch that reaches the limit is split only if other batches have been delivered since its first failure. Their success
 suggests that the receiver is working, and that one of the batch's events causes the failures.
 """
+LOSS_REASONS: Final = frozenset(("age", "attempts", "damaged"))
+"""The reasons for which the outbox itself gives up on an event. A sink's ``DeadLetterQueue`` reports the others."""
+_LOSS_REPORT: Final = f'"event":"{MESSAGES_DROPPED}"'.encode()
 
 
 class Destination(Protocol):
@@ -140,6 +145,7 @@ class DurableOutbox:
         later: Callable[[Callable[[], None]], object],
         counts: DeliveryCounts,
         changed: Callable[[], None],
+        losses: LossReports,
         prefix: str = WEBHOOKS,
         client_percent: int = 100,
     ) -> None:
@@ -153,6 +159,7 @@ class DurableOutbox:
         self._later = later
         self._counts = counts
         self._changed = changed
+        self._losses = losses
         self._usage = OutboxUsage(counts, client_percent)
         self._unsaved: list[OutboxEntry] = []
         """Events held until the end of this reactor iteration, or until the initial load has finished."""
@@ -220,7 +227,9 @@ class DurableOutbox:
         entry = OutboxEntry(partition, event, at_ms, client=client)
         if not self._usage.has_capacity_for(entry, self.config):
             self._counts.dropped["full"] += 1
-            if stored is not None:
+            if stored is None:
+                self._report_loss(entry)
+            else:
                 stored.errback(Full(f"the outbox of {self._label} is full"))
             return
         if stored is not None:
@@ -465,6 +474,13 @@ class DurableOutbox:
         self._usage.count(entry, -1)
         if reason:
             self._counts.dropped[reason] += 1
+        if reason in LOSS_REASONS:
+            self._report_loss(entry)
+
+    def _report_loss(self, entry: OutboxEntry) -> None:
+        # A report about a lost report could be lost in turn, without end.
+        if _LOSS_REPORT not in entry.event:
+            self._losses.report("undeliverable", self.config.realm, self.config.name)
 
 
 def event_of(item: QueueItem) -> bytes:

@@ -16,6 +16,7 @@ import attrs
 from twisted.internet.defer import Deferred, gatherResults
 
 from relay.admin.schema._bridges import BridgeShown
+from relay.bridges.brokers.dead_letters import DeadLetterQueue
 from relay.bridges.brokers.exclusive import ExclusiveSource
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
 from relay.bridges.brokers.former_topics import record_topics, report_abandoned_sessions
@@ -104,12 +105,12 @@ class BridgeService(NodeService):
                 params = attrs.evolve(
                     self._connection_params(bridge, source), former_bindings=previous_topics.get(source.name, ())
                 )
+                module = import_broker_module(bridge.kind)
+                dead_letters = DeadLetterQueue(source, core.hub, core.router.queues)
                 if kind.exclusive and params.multi_node:
-                    self._sources.append(
-                        ExclusiveSource(source, params, import_broker_module(bridge.kind), import_record, core.hub)
-                    )
+                    self._sources.append(ExclusiveSource(source, params, module, import_record, dead_letters, core.hub))
                 else:
-                    self._sources.append(Source(source, params, import_broker_module(bridge.kind), import_record))
+                    self._sources.append(Source(source, params, module, import_record, dead_letters))
 
     def _add_postgres_sources(self, bridge: bridges.Bridge) -> None:
         from relay.bridges.brokers.postgres_source import PostgresSource  # psycopg is optional
@@ -157,6 +158,7 @@ class BridgeService(NodeService):
                 later=partial(node.reactor.callLater, 0),
                 counts=counts,
                 changed=wakeup.set,
+                losses=core.hub.losses,
                 prefix=SINKS,
                 client_percent=config.client_percent,
             )
@@ -165,11 +167,9 @@ class BridgeService(NodeService):
                 webhooks = node[WebhookService].webhooks
                 assert webhooks is not None
                 webhooks.sinks.append(EventRecorder(config, exporter, feed, self._now_ms))
-        self._sinks.append(
-            Sink(
-                config, self._connection_params(bridge, config), import_broker_module(bridge.kind), feed, wakeup, counts
-            )
-        )
+        params = self._connection_params(bridge, config)
+        dead_letters = None if config.queue else DeadLetterQueue(config, core.hub, core.router.queues)
+        self._sinks.append(Sink(config, params, import_broker_module(bridge.kind), feed, wakeup, counts, dead_letters))
 
     def _add_record(self, sink: str, record: BrokerRecord, client: str) -> None:
         self._outboxes[sink].add(record, self._now_ms(), client)

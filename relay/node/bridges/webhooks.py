@@ -91,6 +91,7 @@ class WebhookService(NodeService):
                 random=random.random,
                 random_bytes=os.urandom,
                 metrics=core.hub.metrics,
+                losses=core.hub.losses,
             )
             finder = SubjectFinder(core.hub, core.router.presence)
             self._tracker = LifecycleTracker(core.hub, finder, self.webhooks, self._reporting_nodes)

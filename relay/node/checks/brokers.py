@@ -42,6 +42,7 @@ REASON_BY_NON_POSTGRES_SETTING: Final = {
     **dict.fromkeys(("servers", "username", "password", "tls"), "put it in dsn"),
     **dict.fromkeys(("channel", "queue", "user", "inbox", "route", "codec", "metadata"), "each row specifies it"),
     **dict.fromkeys(("sinks", "own"), "relay only reads from an outbox"),
+    "keep_undeliverable": "such rows move to the table that dead_topic names",
 }
 
 
@@ -180,8 +181,6 @@ def _check_source(path: str, source: Source, kind: str) -> Iterator[str]:
 
 
 def _check_sink(path: str, sink: Sink) -> Iterator[str]:
-    if sink.store_before_ack and not (sink.channel or "offline_message" in sink.events):
-        yield f"{path}.store_before_ack: applies only to a channel, or to the event offline_message"
     if sink.headers and sink.events:
         yield f"{path}.headers: applies only to a channel or queue, not to events"
     for header, template in sink.headers.items():

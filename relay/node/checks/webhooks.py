@@ -26,8 +26,6 @@ def check_webhooks(config: Config) -> Iterator[str]:
             yield f"{path}.secret: expected at least {WEBHOOK_SECRET_BYTES_MIN} bytes"
         if webhook.retry_s_min > webhook.retry_s_max:
             yield f"{path}.retry_s_min: {webhook.retry_s_min} is more than retry_s_max, which is {webhook.retry_s_max}"
-        if webhook.store_before_ack and "offline_message" not in webhook.events:
-            yield f"{path}.store_before_ack: applies only to the event offline_message; add that to events"
 
         checks = [("name", WEBHOOKS + webhook.name, check_name), ("realm", webhook.realm, check_name)]
         checks += [(f"channels[{number}]", pattern, check_pattern) for number, pattern in enumerate(webhook.channels)]

@@ -236,7 +236,7 @@ def crash_scene() -> Iterator[tuple[NodeProcess, Way]]:
         outside = stack.enter_context(contextlib.closing(OUTSIDES["nats"](server)))
         outside.make(DURABLE_OUT)
 
-        sink = {"name": "out", "channel": DURABLE_OUT, "store_before_ack": True}
+        sink = {"name": "out", "channel": DURABLE_OUT}
         channel = {"pattern": DURABLE_OUT, "history": {"kind": "durable"}}
         node = NodeProcess({"bridges": [server.section | {"sinks": [sink]}], "channels": [channel]})
         stack.callback(node.close)

@@ -20,6 +20,7 @@ from twisted.web.server import NOT_DONE_YET, Site
 from relay.bridges.webhooks import WebhookDispatcher, signature
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.metrics import Metrics
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.webhook import SECRET, memory, webhook
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.polling import until_twisted
@@ -104,6 +105,7 @@ class HttpTests(TestCase):
             random=lambda: 0.5,
             random_bytes=os.urandom,
             metrics=self.metrics,
+            losses=Core().hub.losses,
         )
         dispatcher.startService()
         self.addCleanup(dispatcher.stopService)

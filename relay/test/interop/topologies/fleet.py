@@ -143,7 +143,7 @@ class Fleet:
         server = await asyncio.start_server(self.broker.serve, HOST, self.broker.port)
         self.cleanup.callback(server.close)
         bridge = self.broker.section(
-            {"name": "forwarded", "channel": "durable.forwarded.*", "store_before_ack": True},
+            {"name": "forwarded", "channel": "durable.forwarded.*"},
             {"name": "users", "events": {"user_online": "online", "user_offline": "offline"}},
         )
         webhook = {
@@ -151,7 +151,6 @@ class Fleet:
             "url": f"http://{HOST}:{self.webhook.port}/",
             "secret": SECRET,
             "events": ["session_started", "session_ended", "user_online", "user_offline", "offline_message"],
-            "store_before_ack": True,
             "retry_s_max": 1,
         }
         shared = {"webhooks": [webhook], "files": {"directory": str(self.directory / "files")}, **self._start_broker()}

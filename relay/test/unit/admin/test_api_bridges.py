@@ -67,7 +67,7 @@ class BridgeListTests(SynchronousTestCase):
 
     def test_lost_shared_session_points_to_the_other_nodes(self):
         sources = self.node[BridgeService]._sources
-        source = sources[0] = ExclusiveSource(sources[0].config, sources[0].params, None, None, self.core.hub)
+        source = sources[0] = ExclusiveSource(sources[0].config, sources[0].params, None, None, None, self.core.hub)
         source.error = "connection lost (Unspecified error)"
         self.assertIn("as when Redis is down", self.page(search="orders").bridges[0].outages[0].error)
 

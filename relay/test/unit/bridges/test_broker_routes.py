@@ -6,17 +6,18 @@ import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import yaml
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import deferLater
-from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
 from relay import errors
+from relay.bridges.brokers.dead_letters import DeadLetterQueue
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import (
@@ -38,6 +39,7 @@ from relay.config import ChannelRule, Config, bridges
 from relay.config.history import ChannelHistory
 from relay.config.queues import QueueRule
 from relay.core.channels.channels import without_storing
+from relay.core.lifecycle_events import MESSAGES_DROPPED, LifecycleEvent
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import SINKS
 from relay.node.checks.config import problems
@@ -113,7 +115,7 @@ class BridgeHarness:
         core = self.core
         config = bridges.Source(name="r", topic="t", **settings)
         intake = RecordImporter(config, 0, KINDS[self.bridge.kind], core.hub, core.node, core.router)
-        source = Source(config, self.site, self.broker, intake.deliver)
+        source = Source(config, self.site, self.broker, intake.deliver, DeadLetterQueue(config, core.hub, core.queues))
         self.counts = source.counts
         self.retry_reason = source.retry_reason
         source.startService()
@@ -135,6 +137,7 @@ class BridgeHarness:
                 later=partial(core.clock.callLater, 0),
                 counts=self.counts,
                 changed=wakeup.set,
+                losses=core.hub.losses,
                 prefix=SINKS,
                 client_percent=config.client_percent,
             )
@@ -146,13 +149,23 @@ class BridgeHarness:
                     outbox_feed.add(record, int(core.hub.unix_time() * 1000), sender_of(event))
 
             core.router.channels.shared_subscriptions.tap(published)
-        Sink(config, self.site, self.broker, feed, wakeup, self.counts).startService()
+        dead_letters = DeadLetterQueue(config, core.hub, core.queues) if config.channel else None
+        Sink(config, self.site, self.broker, feed, wakeup, self.counts, dead_letters).startService()
         return self
 
     def receive_records(self, *records: BrokerRecord) -> None:
         for record in records:
             self.broker.arrivals.add(record)
         self.core.turn()
+
+    def dead_letters(self) -> list[Message]:
+        worker = self.core.worker("undeliverable.r")
+        self.core.turn()
+        return worker.receive(kinds.PUSH)
+
+    @property
+    def reported_losses(self) -> int:
+        return self.core.hub.losses.counts["undeliverable"]
 
     def publish(self, channel: str, *bodies: bytes, **more: Any) -> None:
         for body in bodies:
@@ -259,7 +272,7 @@ class SourceTests(SynchronousTestCase):
             [message.name for message in harness.guest.receive(kinds.EVENT)], ["a.b%2Ec.x%2E%2A", "%24SYS.x.k"]
         )
 
-    def test_poison_record_is_counted_and_committed(self):
+    def test_poison_record_is_kept_and_committed(self):
         """The records have a reserved name, no key, invalid JSON, and too many bytes."""
         harness = BridgeHarness().source(queue="{key}", codec="json")
         large = b'"' + b"x" * (1 << 20) + b'"'
@@ -269,7 +282,43 @@ class SourceTests(SynchronousTestCase):
             BrokerRecord("t", b"{", "q"),
             BrokerRecord("t", large, "q"),
         )
-        self.assertEqual((len(harness.broker.committed), harness.counts.dropped["refused"]), (4, 4))
+        self.assertEqual((len(harness.broker.committed), harness.counts.dropped["dead"]), (4, 4))
+        self.assertEqual([letter.body for letter in harness.dead_letters()], [b"1", b"1", b"{", large[: 1 << 20]])
+        self.assertEqual(harness.reported_losses, 1)  # The large one is cut short.
+
+    def test_dead_letter_says_where_it_came_from(self):
+        harness = BridgeHarness().source(queue="q", codec="json")
+        harness.receive_records(BrokerRecord("t", b"{", "k", {"shop": "berlin"}, id="7"))
+        [letter] = harness.dead_letters()
+        metadata = letter.get(kinds.METADATA)
+        self.assertIn("json body", metadata.pop("dead.reason"))
+        self.assertEqual(metadata, {"shop": "berlin", "dead.topic": "t", "dead.key": "k", "dead.id": "7"})
+
+    def test_record_with_too_many_headers_is_kept_without_them(self):
+        harness = BridgeHarness().source(queue="q")
+        harness.receive_records(BrokerRecord("t", b"a", headers={"large": "x" * 100_000}))
+        self.assertEqual([letter.body for letter in harness.dead_letters()], [b"a"])
+
+    def test_poison_record_waits_for_the_store(self):
+        harness = BridgeHarness().source(channel="{key}")
+        put = harness.core.queues.put
+        harness.core.queues.put = Mock(side_effect=errors.Unavailable())
+        harness.receive_records(BrokerRecord("t", b"a", id="1"))
+        self.assertEqual(harness.broker.committed, [])
+        harness.core.queues.put = put
+        harness.core.pass_time(6)
+        self.assertEqual((harness.broker.committed, len(harness.dead_letters())), (["1"], 1))
+
+    def test_full_dead_letter_queue_does_not_block_the_source(self):
+        core = QueueCore(QueueRule(pattern="undeliverable.*", messages_max=1))
+        harness = BridgeHarness(core).source(channel="{key}")
+        harness.receive_records(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", id="2"))
+        self.assertEqual((harness.broker.committed, harness.reported_losses), (["1", "2"], 1))
+
+    def test_poison_record_is_dropped_on_request(self):
+        harness = BridgeHarness().source(channel="{key}", keep_undeliverable=False)
+        harness.receive_records(BrokerRecord("t", b"a", id="1"))
+        self.assertEqual((harness.broker.committed, harness.dead_letters(), harness.reported_losses), (["1"], [], 1))
 
     def test_source_waits_for_missing_dead_letter_topic(self):
         """The source waits for the dead-letter topic on the same connection, and acknowledges the other records."""
@@ -296,15 +345,11 @@ class SourceTests(SynchronousTestCase):
         harness.receive_records(msgspec.structs.replace(harness.broker.written[0], id="2"))
         self.assertEqual((harness.broker.committed, harness.broker.values()), (["1", "2"], [b"a"]))
 
-    def test_rejected_dead_letter_is_logged(self):
-        events = []
-        globalLogPublisher.addObserver(events.append)
-        self.addCleanup(globalLogPublisher.removeObserver, events.append)
+    def test_record_that_the_dead_topic_rejects_is_kept(self):
         harness = BridgeHarness().source(channel="{key}", dead_topic="dead")
         harness.broker.refuse = lambda record: RecordRejection("too large", is_permanent=True)
         harness.receive_records(BrokerRecord("t", b"a", id="1"))
-        self.assertEqual((harness.broker.committed, harness.counts.dropped["refused"]), (["1"], 1))
-        self.assertIn("is dropped, because dead_topic dead rejected it: too large", formatEvent(events[-1]))
+        self.assertEqual((harness.broker.committed, len(harness.dead_letters())), (["1"], 1))
 
     def test_failed_store_is_not_acknowledged(self):
         for error in (errors.Unavailable(), errors.DeadlineExceeded(), errors.InternalError()):
@@ -315,7 +360,7 @@ class SourceTests(SynchronousTestCase):
                 outcome = outcomes.pop()
                 return outcome and fail(outcome)
 
-            Source(bridges.Source(name="r", topic="t"), harness.site, harness.broker, take).startService()
+            Source(bridges.Source(name="r", topic="t"), harness.site, harness.broker, take, None).startService()
             harness.receive_records(BrokerRecord("t", b"a", id="1"))
             harness.core.pass_time(20)
             self.assertEqual(harness.broker.committed, [])
@@ -341,7 +386,11 @@ class SourceTests(SynchronousTestCase):
         """A record whose conversion raises an unexpected exception becomes a dead letter and blocks no other."""
         harness = BridgeHarness()
         config = bridges.Source(name="r", topic="t", dead_topic="dead")
-        Source(config, harness.site, harness.broker, lambda record, keyed: int(record.value) and None).startService()
+        dead_letters = DeadLetterQueue(config, harness.core.hub, harness.core.queues)
+        source = Source(
+            config, harness.site, harness.broker, lambda record, _: int(record.value) and None, dead_letters
+        )
+        source.startService()
         harness.receive_records(BrokerRecord("t", b"odd", id="1"), BrokerRecord("t", b"1", id="2"))
         self.assertEqual((harness.broker.committed, harness.broker.values()), (["2", "1"], [b"odd"]))
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
@@ -415,6 +464,25 @@ class SinkTests(SynchronousTestCase):
         harness.publish("a", b"1")
         harness.core.pass_time(3)
         self.assertEqual((harness.counts.waiting, dict(harness.counts.dropped)), (0, {"attempts": 1}))
+        self.assertEqual(harness.reported_losses, 1)
+
+    def test_record_that_the_broker_can_never_take_is_kept(self):
+        for dead_topic in ("", "dead"):
+            harness = BridgeHarness().sink(channel="a", dead_topic=dead_topic)
+            harness.broker.refuse = lambda record: RecordRejection("too large", is_permanent=True)
+            harness.publish("a", b"1")
+            harness.core.pass_time(1)
+            self.assertEqual(([letter.body for letter in harness.dead_letters()], harness.counts.waiting), ([b"1"], 0))
+
+    def test_publication_that_a_full_outbox_drops_is_reported(self):
+        harness = BridgeHarness().sink(channel="a", pending_max=1, client_percent=100)
+        harness.publish("a", b"1", b"2")
+        self.assertEqual(harness.reported_losses, 1)
+
+    def test_lost_report_of_a_loss_is_not_reported(self):
+        harness = BridgeHarness().sink(channel="a", pending_max=1, client_percent=100)
+        harness.publish("a", b"1", msgspec.json.encode(LifecycleEvent(MESSAGES_DROPPED, "default", 0)))
+        self.assertEqual(harness.reported_losses, 0)
 
     def test_clients_cannot_control_or_bypass_broker(self):
         """Clients cannot reach the broker's own topics, set its control headers, forge a user, or skip the sink."""

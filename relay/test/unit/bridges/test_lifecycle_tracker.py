@@ -77,6 +77,7 @@ class CounterpartTests(SynchronousTestCase):
             random=lambda: 1.0,
             random_bytes=os.urandom,
             metrics=core.hub.metrics,
+            losses=core.hub.losses,
         )
         tracker = self.create_tracker(core.hub, finder, dispatcher)
         core.hub.on_lifecycle_event = tracker.report
@@ -350,6 +351,7 @@ class SinkTests(SynchronousTestCase):
             random=lambda: 1.0,
             random_bytes=os.urandom,
             metrics=hub.metrics,
+            losses=hub.losses,
         )
         if has_sink:
             config = Sink(name="users", events={"user_online": "up", "user_offline": "down"})

@@ -20,7 +20,6 @@ from relay.core.metrics import DeliveryCounts
 from relay.core.outbox_confirmation import WAIT_S_MAX
 from relay.core.outbox_store import ISharedOutboxStore
 from relay.errors import Full, Unavailable
-from relay.node.checks.config import problems
 from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures.queue import DelayedQueueStore, QueueCore
 from relay.test.support.fixtures.webhook import memory, webhook
@@ -55,7 +54,7 @@ class AcknowledgementCase(SynchronousTestCase):
 class SinkTests(AcknowledgementCase):
     def start_sink(self, **settings):
         hub = self.core.hub
-        config = Sink(name="out", channel="*.out", store_before_ack=True, **settings)
+        config = Sink(name="out", channel="*.out", **settings)
         self.outbox = DurableOutbox(
             config,
             self.store,
@@ -65,6 +64,7 @@ class SinkTests(AcknowledgementCase):
             later=partial(hub.clock.callLater, 0),
             counts=DeliveryCounts(),
             changed=lambda: None,
+            losses=hub.losses,
         )
         self.feed = OutboxFeed(self.outbox)
         exporter = RecordExporter(config, Bridge(kind="nats"), 0, hub)
@@ -180,7 +180,7 @@ class WebhookTests(AcknowledgementCase):
         self.agent = FakeAgent()
         events = ("offline_message",)
         dispatcher = WebhookDispatcher(
-            [webhook(name="waiting", events=events, store_before_ack=True), webhook(name="other", events=events)],
+            [webhook(name="waiting", events=events), webhook(name="other", events=events, store_before_ack=False)],
             store=self.store,
             agent=lambda: self.agent,
             clock=hub.clock,
@@ -189,6 +189,7 @@ class WebhookTests(AcknowledgementCase):
             random=lambda: 1.0,
             random_bytes=os.urandom,
             metrics=hub.metrics,
+            losses=hub.losses,
         )
         hub.on_lifecycle_event = dispatcher.enqueue
         hub.store_lifecycle_event = dispatcher.store_event
@@ -223,14 +224,3 @@ class WebhookTests(AcknowledgementCase):
         ids = {request["webhook"]: [event["id"] for event in request["events"]] for request in requests}
         self.assertEqual(len(ids["other"]), 1)
         self.assertEqual(ids["waiting"], ids["other"] * 2)
-
-
-class ConfigTests(SynchronousTestCase):
-    def test_webhook_without_offline_message_is_refused(self):
-        (problem,) = problems(Config(webhooks=(webhook(store_before_ack=True),)))
-        self.assertIn("store_before_ack: applies only", problem)
-
-    def test_sink_of_a_queue_is_refused(self):
-        sink = Sink(name="out", queue="jobs", store_before_ack=True)
-        (problem,) = problems(Config(bridges=(Bridge(kind="nats", servers=("127.0.0.1:1",), sinks=(sink,)),)))
-        self.assertIn("store_before_ack: applies only", problem)

@@ -50,6 +50,7 @@ class OutboxHarness:
             later=lambda function: self.clock.callLater(0, function),
             counts=self.counts,
             changed=self.changed,
+            losses=Core().hub.losses,
         )
         self.outbox.start()
 

@@ -52,6 +52,7 @@ class TellingTests(SynchronousTestCase):
             random=lambda: 1.0,
             random_bytes=lambda size: b"\x01" * size,
             metrics=core.hub.metrics,
+            losses=core.hub.losses,
         )
         dispatcher.startService()
         core.hub.on_lifecycle_event = dispatcher.enqueue
