@@ -37,6 +37,9 @@ type outbox struct {
 	flushers     int // the number of goroutines in Flush
 	lost         int // the number of NoAck messages that may have been lost
 	lostFlushed  int // how many of those Flush has reported
+
+	// awaitsAccess reports whether the publications to a channel must wait for a subscription's token. It may be nil.
+	awaitsAccess func(channel string) bool
 }
 
 func (b *outbox) sent() uint64 { return b.acknowledged + uint64(len(b.unacked)) }
@@ -70,34 +73,42 @@ func (b *outbox) withdrawAll(matches func(*outgoing) bool) (withdrawn []*outgoin
 	return withdrawn
 }
 
-// next removes and returns the next frame that may be sent, or nil if there is none.
-func (b *outbox) next() *outgoing {
-	if len(b.queue) == 0 {
-		return nil
+// next removes and returns the next frame that may be sent, or nil if there is none. The frames before start must wait.
+// It also returns the start for the next call.
+func (b *outbox) next(start int) (*outgoing, int) {
+	for start < len(b.queue) && !b.maySend(b.queue[start]) {
+		start++
 	}
-	index := 0
-	if b.held && !b.queue[0].bound {
+	if start == len(b.queue) {
+		return nil, start
+	}
+	index := start
+	if b.held && !b.queue[start].bound {
 		// Responses overtake, because a plugin may call the client to find out who its user is.
 		index = slices.IndexFunc(b.queue, func(o *outgoing) bool {
 			return o.frame.Kind == kindReply || o.frame.Kind == kindError
 		})
 	}
 	if index < 0 {
-		return nil
+		return nil, start
 	}
 	o := b.queue[index]
 	if len(b.unacked) > 0 && b.unackedBytes+o.size > sendWindowBytes {
-		return nil
+		return nil, start
 	}
 	copy(b.queue[1:], b.queue[:index]) // This closes the gap from the front, which usually moves nothing.
 	shift(&b.queue)
 	b.queueBytes -= o.size
-	return o
+	return o, start
+}
+
+func (b *outbox) maySend(o *outgoing) bool {
+	return b.awaitsAccess == nil || o.frame.Kind != kindPublish || !b.awaitsAccess(o.frame.Name)
 }
 
 // take appends the frames that must be resent, and then as many new ones as the window allows.
 func (b *outbox) take(batch []*wireFrame) []*wireFrame {
-	for o := b.next(); o != nil; o = b.next() {
+	for o, start := b.next(0); o != nil; o, start = b.next(start) {
 		if !o.deadline.IsZero() {
 			remaining := time.Until(o.deadline)
 			if o.frame.Kind == kindPull {
@@ -120,7 +131,7 @@ func (b *outbox) take(batch []*wireFrame) []*wireFrame {
 
 // needsAcknowledgement reports whether anything is waiting for the server's count. Call it after take.
 func (b *outbox) needsAcknowledgement() bool {
-	return len(b.unacked) > 0 && (len(b.queue) > 0 || b.flushers > 0)
+	return len(b.unacked) > 0 && (b.flushers > 0 || slices.ContainsFunc(b.queue, b.maySend))
 }
 
 // acknowledge discards the frames that the server has counted.
@@ -164,7 +175,10 @@ func (b *outbox) reset() (unsent []*outgoing, lost int) {
 		}
 	}
 	unsent = slices.DeleteFunc(b.queue, func(o *outgoing) bool { return o.bound })
-	*b = outbox{lastNumber: b.lastNumber, flushers: b.flushers, lost: b.lost + lost, lostFlushed: b.lostFlushed}
+	*b = outbox{
+		lastNumber: b.lastNumber, flushers: b.flushers, lost: b.lost + lost, lostFlushed: b.lostFlushed,
+		awaitsAccess: b.awaitsAccess,
+	}
 	return unsent, lost
 }
 

@@ -86,6 +86,9 @@ func (r *reader) receive(ctx context.Context) (*wireFrame, error) {
 		return nil, err
 	case it.presence != nil:
 		s.opts.onPresence(*it.presence)
+	case it.isGap:
+		s.gapDue.Store(false)
+		s.opts.onGap(s.name)
 	case f == nil:
 		s.checkDue.Store(false)
 		if s.tracksPositions() {

@@ -176,6 +176,9 @@ func (c *Client) receiveLocked(conn *connection, f *wireFrame) error {
 		s.received += skipped
 		for _, sub := range c.subscriptions.byName {
 			sub.requestCheckLocked()
+			if sub.active { // Any other is told when it has been restored.
+				sub.reportGapLocked()
+			}
 		}
 	}
 	if f.Kind == kindPing {

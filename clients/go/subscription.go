@@ -113,6 +113,9 @@ func WithPatternMembers() SubscribeOption {
 
 // OnGap sets a callback for missed events that cannot be recovered, because the channel's history has been trimmed,
 // lost or denied. Reload the application's state there. By default, [OnError] receives [ErrGone].
+//
+// For a pattern, or a subscription without a history, the callback also receives the subscription's name whenever
+// events may have been missed: in a new session, and when the server reports a gap or has dropped events.
 func OnGap(callback func(channel string)) SubscribeOption {
 	return func(o *subscribeOptions) { o.onGap = callback }
 }
@@ -157,6 +160,7 @@ type subscribed struct {
 type item struct {
 	message  *wireFrame
 	presence *PresenceEvent
+	isGap    bool // whether events may have been missed that no history can show
 }
 
 // Subscription receives the events of a channel or pattern, or pushes.
@@ -170,6 +174,7 @@ type Subscription struct {
 	dropped    atomic.Uint64
 	discarding atomic.Bool
 	checkDue   atomic.Bool // whether the mailbox holds a request to check the history
+	gapDue     atomic.Bool // whether it holds a gap
 
 	// The fields below are guarded by Client.mu, and start and recovered do not change once Subscribe has returned.
 	overflowReported time.Time
@@ -177,6 +182,7 @@ type Subscription struct {
 	recovered        bool
 	patternsSince    uint64 // replayed events from before this Unix time in ms are not for the client's patterns
 	logoutGeneration int    // the session in which a logout last made it ask for a new token
+	renewsOffline    bool   // whether a new token has had to wait for a connection, so that the old one may have expired
 	// lastValues has the undelivered last value of each channel with a history. It is in the mailbox too.
 	lastValues map[string]*wireFrame
 
@@ -227,7 +233,12 @@ func (c *Client) SubscribeSync(ctx context.Context, name string, opts ...Subscri
 		s.opts.Token, err = s.opts.tokenSource.fetchFirst(ctx, c.opts.connectTimeout)
 	}
 	if err == nil {
-		err = s.establish(ctx, func() { c.subscriptions.add(name, s) })
+		err = s.establish(ctx, func() {
+			c.subscriptions.add(name, s)
+			if s.opts.Token != "" {
+				c.outbox.awaitsAccess = c.awaitsAccessLocked
+			}
+		})
 	}
 	if err != nil {
 		return nil, err
@@ -329,6 +340,7 @@ func (s *Subscription) Unsubscribe(ctx context.Context) error {
 
 func (s *Subscription) joinFrame() *wireFrame {
 	body := s.opts
+	s.renewsOffline = s.renewsOffline || s.client.conn == nil
 	if s.established {
 		// From now on, the reader fetches whatever it misses from the history.
 		body.Since, body.Last, body.SinceTime = nil, 0, 0
@@ -347,11 +359,14 @@ func (s *Subscription) joined(reply *wireFrame) error {
 		lifetime := fromMillis(*body.ExpiresInMS)
 		s.afterLocked(lifetime-min(lifetime/3, time.Minute), func() { notify(s.tokenDue) })
 	}
+	s.renewsOffline = false
+	s.client.wakeWriterLocked() // Publications may have waited for this token.
 	if s.active {
 		return nil // Only the token or the info has changed.
 	}
 	if s.established {
 		s.requestCheckLocked()
+		s.reportGapLocked()
 	} else {
 		s.start, s.recovered = Position{body.Offset, body.Epoch}, body.Recovered
 		s.patternsSince = body.PatternsSince
@@ -383,6 +398,23 @@ func (s *Subscription) ended(reason error) {
 		s.client.pushRoutes.remove(s.name)
 	}
 	s.mailbox.close(reason)
+	s.client.wakeWriterLocked()
+}
+
+// awaitsAccessLocked reports whether a token that may allow publishing to the channel has yet to be accepted again.
+func (c *Client) awaitsAccessLocked(channel string) bool {
+	return slices.ContainsFunc(c.subscriptions.match(channel), func(s *Subscription) bool {
+		return s.established && s.opts.Token != "" && (!s.active || s.renewsOffline && s.joins > 0)
+	})
+}
+
+// reportGapLocked tells the application that events may have been missed, unless the reader can fetch them. A pattern
+// can fetch only from the channels that it has seen.
+func (s *Subscription) reportGapLocked() {
+	isRecoverable := s.start.Epoch != "" || strings.HasPrefix(s.name, "$user.")
+	if s.opts.onGap != nil && !isRecoverable && !s.gapDue.Swap(true) {
+		s.mailbox.force(item{isGap: true})
+	}
 }
 
 func (s *Subscription) offerLocked(it item, size int) {

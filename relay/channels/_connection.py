@@ -168,5 +168,6 @@ def is_replayed(event: Event) -> bool:
 
 
 def _warn_if_lost(name: str, is_recovered: bool) -> None:
-    if not is_recovered:
+    is_reply_channel = name.split(".")[-2] == "reply"  # It needs no history, because its requests time out.
+    if not is_recovered and not is_reply_channel:
         log.warning("consumers may have missed messages on %s; give it a longer or a durable history", name)

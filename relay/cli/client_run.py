@@ -180,6 +180,7 @@ async def connect_and_run(command: Command, options: Options) -> int:
         on_state=options.get("on_state", state_reporter),
         on_notice=options.get("on_notice"),
         on_recovered=_report_recovery,
+        on_gap=lambda frames: echo("relay: messages may have been missed", err=True),
     )
     client = await _retry_connecting(connect_once, options.get("connect_wait_s", 0.0))
     async with client:
@@ -242,7 +243,7 @@ class _StateReporter:
 
 def _report_recovery(channel: str, recovered: bool) -> None:
     """Report on standard error whether a channel's missed events were recovered."""
-    outcome = "nothing was missed" if recovered else "the missed messages are no longer available"
+    outcome = "nothing was missed" if recovered else "messages may have been missed, and cannot be recovered"
     echo(f"relay: {channel}: {outcome}", err=True)
 
 

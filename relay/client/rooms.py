@@ -85,7 +85,7 @@ class Rooms:
         self._pending_joins = 0
         self._abandoned_member = ""
         Pushes(driver, f"{rooms.PREFIX}.*", self._handle_push)
-        driver.core.subscriptions.seat_checks.append(self._is_rejoining)
+        driver.core.subscriptions.add_seat_check(self._is_rejoining)
 
     async def join_or_create(
         self, room: str, properties: Properties | None = None, **more: Unpack[JoinOptions]
@@ -171,8 +171,10 @@ class Rooms:
             raise
         return joined
 
-    def _is_rejoining(self) -> bool:
-        """Return whether a seat has yet to be reclaimed in the current session."""
+    def _is_rejoining(self, channel: str | None) -> bool:
+        """Return whether a seat has yet to be reclaimed: any, or one that ``{room}`` may stand for in ``channel``."""
+        if channel is not None:
+            return any(name in channel and joined._awaits_seat() for name, joined in self.joined.items())
         welcome = self.driver.core.link.welcome
         return welcome is not None and any(joined._session != welcome.session for joined in self.joined.values())
 
@@ -417,6 +419,8 @@ class JoinedRoom:
     def _release_requests(self) -> None:
         if self._held_requests and not self._awaits_seat():
             self._held_requests.release()
+        if self._driver.core.outbound.held:
+            self._driver.run(self._driver.core.outbound.release_held)
 
     async def _call_from_seat(self, procedure: str, request: object) -> Event:
         """Call a procedure that needs the seat.

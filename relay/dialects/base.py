@@ -348,8 +348,8 @@ class DialectProtocol:
         """
         return True
 
-    def accepts_gaps(self) -> bool:
-        """Return whether the client has asked only for delivery at most once. If not, a gap ends its session."""
+    def report_gap(self) -> bool:
+        """Tell the client that it may have missed events. Return False if only the end of its session can do that."""
         return False
 
     def recall(self, memory: SessionState | None) -> SessionState | None:

@@ -61,7 +61,7 @@ class NodeConnector:
         create_exchange: Callable[..., MessageExchange] = MessageExchange
         if name_table is not None:
             create_exchange = partial(LookupExchange, name_table, core.router.presence.deliver_occupancy)
-        self.exchange = create_exchange(
+        self.exchange: MessageExchange = create_exchange(
             number,
             boot,
             core.prefix,

@@ -314,7 +314,7 @@ function follow(client) {
   on("recovered", ({ channel, recovered }) => {
     const talk = talkOf("channel", channel);
     if (recovered) add(talk, "", "nothing was missed", "note");
-    else add(talk, "", "messages sent while you were offline are missing: they are no longer stored", "note bad");
+    else add(talk, "", "messages sent while you were offline may be missing: they are not stored", "note bad");
   });
   on("closed", (bye) => {
     status(bye.text || bye.name, "closed");

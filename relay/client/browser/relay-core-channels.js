@@ -95,6 +95,8 @@ class Subscription extends Interest {
     this.tokenError = undefined; // Its latest failure.
     this.fetchedOn = null; // The socket that was open when it returned.
     this.isInterrupted = false; // The node has ended the subscription because its token has ended.
+    this.hasMissedEvents = false; // The node has been without it since the latest reply.
+    this.isRestoring = false; // Its token, which may allow publishing, has to be accepted again.
     this.precedesSeats = false; // The latest rejoin began while the client was regaining its seats in rooms.
     this.members = undefined;
     this.hasAllMembers = false;
@@ -249,17 +251,37 @@ class Subscription extends Interest {
     const options = { ...getOptions(), since, last, since_time, retained, token: source };
     const token = hasTokenFunction ? this.token : source;
     const body = positions.options(this.name, { ...options, token }, !this.isActive);
+    if (this.client.state !== "open") this.markRestoring(); // The old token may expire before the connection is back.
     const onReply = (reply) => {
       if (this.hasEnded) return;
       this.acceptedOptions = options;
-      this.isInterrupted = false;
+      const { hasMissedEvents } = this;
+      this.isInterrupted = this.hasMissedEvents = false;
+      this.finishRestoring();
       const leftMs = reply.body?.expires_in_ms;
       if (fetches && leftMs !== undefined) this.schedule(Math.max(leftMs - TOKEN_EARLY_MS, leftMs / 2, TOKEN_RETRY_MS));
-      positions.confirmed(this.name, body, reply.body);
+      positions.confirmed(this.name, body, reply.body, hasMissedEvents);
       this.table.storePresence(this, reply.body ?? {}, body.presence);
     };
-    const reply = await this.join({ body }, onReply);
+    const onError = () => this.isActive && this.finishRestoring();
+    const reply = await this.join({ body }, onReply, onError);
     return reply.body ?? {};
+  }
+
+  restore() {
+    this.hasMissedEvents = this.isEstablished;
+    this.markRestoring();
+    super.restore();
+  }
+
+  markRestoring() {
+    this.isRestoring = this.isEstablished && Boolean(this.options.token);
+  }
+
+  finishRestoring() {
+    if (!this.isRestoring) return;
+    this.isRestoring = false;
+    this.client._sender.releaseChannels();
   }
 
   repeatJoin() {
@@ -316,7 +338,8 @@ class Subscription extends Interest {
       this.fail(error, message);
       return;
     }
-    this.isInterrupted = true;
+    this.isInterrupted = this.hasMissedEvents = true;
+    this.markRestoring();
     this.client.positions.interrupt(this.name);
     this.rejoin();
     for (const watcher of this.watchers) watcher?.onInterrupted();
@@ -339,6 +362,7 @@ class Subscription extends Interest {
   end() {
     super.end();
     this.client.positions.released(this.name);
+    this.finishRestoring();
   }
 
   endCallbacks() {
@@ -456,6 +480,11 @@ export class Subscriptions extends InterestTable {
     }
     if (!isClaimed) client.dispatchEvent(new CustomEvent("unclaimed", { detail: event }));
     return promises;
+  }
+
+  /** Returns whether the token of a subscription that matches the channel has yet to be accepted again. */
+  isRestoring(channel) {
+    return [...this.matching(String(channel))].some(({ isRestoring }) => isRestoring);
   }
 
   /** If no subscription has asked, the node has sent the last value of its own accord, as it does for `$SYS`. */

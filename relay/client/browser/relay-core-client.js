@@ -140,6 +140,7 @@ export class Client extends EventTarget {
     this._timeouts = { count: 0, latestAt: -Infinity }; // The connections that have recently timed out.
     this._uplink = { bytesPerMs: 0, sampleBytes: 0, sampleStartedAt: -Infinity };
     this._isRejoiningRooms = () => false; // Set by relay-rooms.js. A subscription's permission may depend on a seat.
+    this._awaitsSeatFor = () => false; // So may the permission to publish to a channel.
     // event -> listener -> its options. An EventTarget does not reveal its listeners.
     this._listeners = new Map([["trouble", new Map()], ["recovered", new Map()]]);
     this.unreportedBytes = 0;
@@ -532,6 +533,7 @@ export class Client extends EventTarget {
     let detail = body;
     if (body.resumed) {
       this._learn(body.received ?? 0);
+      this.kept = this._sender.holdOnResume(this.kept);
       this._sendAgain();
       this._sender.handleWelcome();
     } else {
@@ -629,7 +631,8 @@ export class Client extends EventTarget {
 
   /** Sends a session frame, buffers it until the server acknowledges it, and returns it. */
   _transmit(message, isForced = false) {
-    if (!isForced && this.kept.length + this._sender.held.length >= this.options.keptMax) {
+    const heldCount = this._sender.held.length + this._sender.heldByChannelCount;
+    if (!isForced && this.kept.length + heldCount >= this.options.keptMax) {
       throw new RequestError("too many messages are waiting to be sent (keptMax)", 41, true, "not_done");
     }
     const until = isTold({ message }) && message.ttl_ms ? performance.now() + message.ttl_ms : Infinity;

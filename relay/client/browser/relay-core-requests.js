@@ -96,6 +96,7 @@ export class Requests extends Map {
   fail(seq, error) {
     if (!this.has(seq)) return;
     const request = this.remove(seq);
+    this.client._sender.withdraw(request.frame);
     request.reject(error);
     request.onError?.(error);
   }

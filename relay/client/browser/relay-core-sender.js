@@ -2,6 +2,9 @@
 //
 // A new session's user may not be known at its welcome: the client may repeat a bind, and a plugin may assign a name.
 // Frames that act in a user's name are held until it is. docs/reference/delivery.md says which are then discarded.
+//
+// A publication also waits while the subscription token or the seat that may allow it is being restored. That delays
+// only the later publications to its channel.
 
 import { ErrorCode, refusal } from "./relay-core-errors.js";
 import { ANSWERS } from "./relay-form.js";
@@ -19,6 +22,8 @@ export class Sender {
     this.owner = null; // {realm, user, login}: whose the unsent messages are.
     this.isHolding = false;
     this.held = [];
+    this.heldByChannel = new Map();
+    this.heldByChannelCount = 0;
     this.inherited = new Set(); // The held frames that act for the user of an earlier session.
     this.awaitsBind = false;
     this.awaitsPlugin = false;
@@ -31,7 +36,7 @@ export class Sender {
     this.isHolding = true;
     this.awaitsBind = false;
     this.isUnsure = false;
-    return this.held.splice(0);
+    return [...this.takeChannels([...this.heldByChannel.keys()]), ...this.held.splice(0)];
   }
 
   /** Notes that everything from the earlier sessions has been queued. */
@@ -50,11 +55,58 @@ export class Sender {
 
   /** Holds a frame if it must wait, and returns whether it does. Later frames wait too, to keep their order. */
   hold(frame) {
-    if (!this.isHolding || !(this.held.length || actsForUser(frame))) return false;
+    if (!this.isHolding) return this.holdForChannel(frame);
+    if (!(this.held.length || actsForUser(frame))) return false;
     // A plugin may need the client's answer before it assigns a name.
     if (ANSWERS.has(frame.message.kind)) return false;
     this.held.push(frame);
     return true;
+  }
+
+  /** Holds a publication if its channel must wait, and returns whether it does. */
+  holdForChannel(frame) {
+    const { kind, name } = frame.message;
+    if (kind !== "publish" || !(this.heldByChannel.has(name) || this.awaitsAccess(name))) return false;
+    if (!this.heldByChannel.has(name)) this.heldByChannel.set(name, []);
+    this.heldByChannel.get(name).push(frame);
+    this.heldByChannelCount += 1;
+    return true;
+  }
+
+  /** Holds those unsent frames that must wait, ahead of the later ones that already do, and returns the others. */
+  holdOnResume(frames) {
+    const later = this.takeChannels([...this.heldByChannel.keys()]);
+    return [...frames, ...later].filter((frame) => frame.sent || !this.holdForChannel(frame));
+  }
+
+  awaitsAccess(channel) {
+    return this.client.subscriptions.isRestoring(channel) || this.client._awaitsSeatFor(channel);
+  }
+
+  /** Sends the held publications whose channels no longer have to wait. */
+  releaseChannels() {
+    const { client } = this;
+    if (client.state === "closed") return;
+    const channels = [...this.heldByChannel.keys()].filter((channel) => !this.awaitsAccess(channel));
+    for (const frame of this.takeChannels(channels)) {
+      if (frame.until > performance.now()) client._enqueue(frame);
+    }
+  }
+
+  /** Forgets a held publication whose request has failed, so that it no longer counts towards `keptMax`. */
+  withdraw(frame) {
+    const frames = this.heldByChannel.get(frame.message.name) ?? [];
+    const index = frames.indexOf(frame);
+    if (index < 0) return;
+    frames.splice(index, 1);
+    this.heldByChannelCount -= 1;
+  }
+
+  takeChannels(channels) {
+    const frames = channels.flatMap((channel) => this.heldByChannel.get(channel));
+    for (const channel of channels) this.heldByChannel.delete(channel);
+    this.heldByChannelCount -= frames.length;
+    return frames;
   }
 
   /** Handles the reply to the client's own bind. */

@@ -124,7 +124,10 @@ class Query {
       this.subscribe();
     });
     on("recovered", ({ channel, recovered }) => this.watches.find((watch) => watch.channel === channel)?.endRecovery(recovered));
-    on("gap", () => this.catchUp());
+    on("gap", () => {
+      // A new session begins with this event, and its recovery shows whether anything was missed.
+      if (!this.watches.every((watch) => watch.isRecovering)) this.catchUp();
+    });
     on("closed", () => this.ensureFirstLoad());
 
     this.subscribe();

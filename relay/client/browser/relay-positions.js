@@ -7,7 +7,8 @@
 //   dropped frames, or long idle  check the history for newer events
 //
 // If a gap cannot be filled, the client dispatches "recovered" with {channel, recovered: false} and continues from the
-// newest event.
+// newest event. It also does so for each pattern, which cannot recover the channels that it has not seen, and for each
+// subscription without a history, whenever these are restored.
 
 import { RequestError, matches } from "./relay-form.js";
 
@@ -222,13 +223,15 @@ export class Positions {
     return { ...others, since: this._heard(name) };
   }
 
-  /** Updates the position from the server's response to a subscribe request. */
-  confirmed(name, sent, body = {}) {
+  /** Updates the position from the server's response to a subscribe request, which may end an interruption. */
+  confirmed(name, sent, body = {}, isRestored = false) {
     const track = this.tracks.get(name);
     if (body.offset === undefined) {
       if (track?.away) {
         this._tell(track, false);
         this._drop(track);
+      } else if (isRestored && !name.startsWith("$user.")) {
+        this._tell({ name }, false); // Presence reports its differences by itself.
       }
       for (const each of this.tracks.values()) {
         if (!each.away || this.client.subscriptions.has(each.name) || !matches(name, each.name)) continue;

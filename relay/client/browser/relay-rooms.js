@@ -186,6 +186,7 @@ class Joined {
       } else if (this._awaitsSeat()) this._heldRequests.push(request);
       else request.resolve(request.send({ timeoutMs }));
     }
+    this._owner.client._sender.releaseChannels();
   }
 
   _take(what, said) {
@@ -270,6 +271,9 @@ export class Rooms {
     for (const what of ["state", "event", "left"]) client.onPush(`$room.${what}`, ({ value }) => this._handOn(what, value));
     client.addEventListener("reset", () => (this._early = [])); // Another room may have the same name by now.
     client._isRejoiningRooms = () => [...this.joined.values()].some((joined) => joined._session !== client.session);
+    client._awaitsSeatFor = (channel) => {
+      return [...this.joined].some(([name, joined]) => String(channel).includes(name) && joined._awaitsSeat());
+    };
   }
 
   /** Joins the fullest matching room that has a free seat, or else creates one. */

@@ -324,13 +324,13 @@ export interface ClientEvents {
   resumed: Welcome;
   /** A new session has replaced the old one. `lost` counts the messages with `ack: false` that may not have arrived. */
   reset: Welcome & { lost?: number };
-  /** Reports whether a channel's missed events are being delivered. */
+  /** Reports whether missed events are being delivered. They never are for a pattern itself, or without a history. */
   recovered: { channel: string; recovered: boolean };
   /** A push arrived that has no handler. */
   push: Incoming;
   /** An event arrived that matches no subscription of this client. */
   unclaimed: Incoming;
-  /** The server dropped messages because this client was too slow. */
+  /** At least `frames` messages may have been missed, through a fault or because this client was too slow. */
   gap: { frames: number };
   /** The server requests a new token. */
   refresh: { expires_in_ms?: number };

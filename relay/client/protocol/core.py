@@ -108,6 +108,8 @@ class ClientCore:
 
     def take(self, now: float) -> list[Effect]:
         """Return and clear the pending effects. Call this after every call into the core or its components."""
+        if self.outbound.held:
+            self.outbound.release_held(now)
         if self.outbound.blocked:
             self.link.probe()
 

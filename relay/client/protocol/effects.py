@@ -151,7 +151,7 @@ class Recovered(msgspec.Struct, frozen=True):
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """Report that the server dropped ``frames`` messages because this client was too slow."""
+    """Report that at least ``frames`` messages may have been missed, through a fault or because the client was slow."""
 
     frames: int
 

@@ -11,7 +11,8 @@ event that it received in order. This table shows what the client does in each s
 
 Fetched events are delivered once, in order, before the buffered ones. A gap cannot be filled if the history was trimmed
 or lost, or access is denied. In that case none of the missed events are delivered. A ``Recovered`` effect reports this,
-and the channel continues from the newest event.
+and the channel continues from the newest event. It is also reported for each pattern, which cannot recover the channels
+that it has not seen, and for each subscription without a history, whenever these are restored.
 
 A subscription with a tag filter or a rate limit skips events on purpose. Its position is tracked, but a jump in the
 offsets is not treated as a gap, and neither is silence. Unless it has a rate limit, it still fetches its missed events
@@ -242,7 +243,9 @@ class Positions:
         since = Position(cursor.offset, cursor.epoch)
         return msgspec.structs.replace(options, since=since, last=0, since_time=0, retained=retained)
 
-    def confirmed(self, name: str, sent: SubscribeOptions, reply: Message, now: float) -> None:
+    def confirmed(
+        self, name: str, sent: SubscribeOptions, reply: Message, now: float, is_restored: bool = False
+    ) -> None:
         """Update the position from the server's response to a subscribe request."""
         try:
             subscribed = handshake.read(reply, Subscribed)
@@ -254,6 +257,8 @@ class Positions:
             if cursor is not None and cursor.away:
                 self._report_recovery(cursor, recovered=False)
                 self._remove_cursor(cursor)
+            elif is_restored and not name.startswith("$user."):  # Presence reports its differences by itself.
+                self._effects.append(Recovered(name, recovered=False))
             self._recover_pattern(name, now)
             return
 

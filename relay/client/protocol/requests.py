@@ -119,7 +119,7 @@ class Requests:
     ) -> None:
         self.closed: RelayError | None = None
         self._has_finished_closing = False
-        self._outbound = outbound
+        self.outbound = outbound
         self._deadlines = deadlines
         self._options = options
         self._effects = effects
@@ -173,7 +173,7 @@ class Requests:
             self._by_waiter[waiter] = request
 
         try:
-            self._outbound.offer(outgoing, now, forced=forced)
+            self.outbound.offer(outgoing, now, forced=forced)
         except Full:
             self._remove(request)
             raise
@@ -215,7 +215,7 @@ class Requests:
         outgoing = self._build_frame(message, bound)
         if message.fields is not None:
             outgoing.until = worth_until(message, now)
-        self._outbound.offer(outgoing, now, forced=forced)
+        self.outbound.offer(outgoing, now, forced=forced)
         return outgoing
 
     def abandon(self, waiter: Any, now: float) -> None:
@@ -227,7 +227,7 @@ class Requests:
     def forget(self, request: Request) -> bool:
         """Withdraw an internal request, and return True if it had not been sent."""
         was_sent = request.outgoing.sent
-        self._outbound.withdraw(request.outgoing)
+        self.outbound.withdraw(request.outgoing)
         if self._pending.get(request.outgoing.message.seq) is request:  # Otherwise, it has ended with its session.
             self._remove(request)
         return not was_sent
@@ -324,11 +324,11 @@ class Requests:
             request.was_sent_before = True
             request.outgoing = self._build_frame(request.outgoing.message, bound=False)
             request.outgoing.is_inherited = True
-            self._outbound.offer(request.outgoing, now, forced=True)
+            self.outbound.offer(request.outgoing, now, forced=True)
 
     def discard_unsent(self, reason: str, now: float, only_inherited: bool) -> None:
         """Discard the application's queued messages, and fail its pending requests with ``Unauthenticated``."""
-        self._outbound.discard_application_frames(only_inherited)
+        self.outbound.discard_application_frames(only_inherited)
         for request in list(self._pending.values()):
             if not request.outgoing.bound and (request.outgoing.is_inherited or not only_inherited):
                 self._remove(request)
@@ -391,7 +391,7 @@ class Requests:
             if message.kind == kinds.PULL:
                 self.tell(Message(kinds.CANCEL, seq=message.seq), now, bound=True, forced=True)
         else:
-            self._outbound.withdraw(request.outgoing)
+            self.outbound.withdraw(request.outgoing)
 
     def _expire(self, seq: int, now: float) -> None:
         request = self._pending[seq]

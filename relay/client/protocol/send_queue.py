@@ -7,6 +7,9 @@ A frame is transmitted synchronously if nothing is queued ahead of it. It then s
 server acknowledges it, in case it must be resent after a reconnect. The resume buffer acts as the send window: once it
 holds ``unacked_bytes_max`` bytes, further frames wait in the queue. Expired and superseded messages
 (``relay.client.protocol.stale_messages``) are dropped from both the queue and the buffer.
+
+A publication whose permission is still being restored is *held* beside the queue, so that it delays only the later
+publications to its channel. It counts towards the queue's limits.
 """
 
 from __future__ import annotations
@@ -53,6 +56,9 @@ class SendQueue:
         self._on_too_large = too_large
         self._queue: deque[UnackedFrame] = deque()
         self._suspended: deque[UnackedFrame] = deque()
+        self.awaits_access: Callable[[str], bool | None] | None = None
+        """Returns whether the permission to publish to a channel is being restored. Most clients never set it."""
+        self.held: dict[str, deque[UnackedFrame]] = {}
         self._is_ready = False
         self._is_writable = True
         self._is_user_known = True
@@ -62,6 +68,11 @@ class SendQueue:
     def idle(self) -> bool:
         """Whether every frame has been sent and acknowledged."""
         return not self.queued_frames and not (self.ledger and self.ledger.kept)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a transport is attached to the session."""
+        return self._is_ready
 
     @property
     def has_room(self) -> bool:
@@ -76,7 +87,9 @@ class SendQueue:
         number is bounded elsewhere.
         """
         can_send = self._is_ready and self._is_writable and (self._is_user_known or outgoing.bound)
-        if can_send and not self._queue and self._fits_window(outgoing):
+        is_next = can_send and not self._queue
+        is_held = self.awaits_access is not None and self._must_hold(outgoing.message)
+        if is_next and not is_held and self._fits_window(outgoing):
             self._transmit(outgoing, now)
             return
 
@@ -85,8 +98,25 @@ class SendQueue:
         if not forced and (is_at_frame_limit or exceeds_byte_limit):
             raise Full(QUEUE_FULL)
         self._append(outgoing)
-        if not self._is_user_known and outgoing.message.kind in _RESPONSES:
+        if is_next or (not self._is_user_known and outgoing.message.kind in _RESPONSES):
             self.flush(now)
+
+    def _must_hold(self, message: Message) -> bool:
+        return message.kind == kinds.PUBLISH and (message.name in self.held or self._must_wait(message.name))
+
+    def _must_wait(self, channel: str) -> bool:
+        return self.awaits_access is not None and bool(self.awaits_access(channel))
+
+    def release_held(self, now: float) -> None:
+        """Send the held publications whose channels no longer have to wait."""
+        channels = [name for name in self.held if not self._must_wait(name)]
+        if channels:
+            self._requeue_held(channels)
+            self.flush(now)
+
+    def _requeue_held(self, channels: list[str]) -> None:
+        for name in reversed(channels):
+            self._queue.extendleft(reversed(self.held.pop(name)))
 
     def _append(self, outgoing: UnackedFrame) -> None:
         self._queue.append(outgoing)
@@ -102,6 +132,15 @@ class SendQueue:
         self.queued_bytes -= outgoing.size
         if len(self._queue) > 2 * self.queued_frames + _COMPACT_FROM:
             self._queue = deque(frame for frame in self._queue if not frame.dropped)
+        name = outgoing.message.name
+        if name in self.held:
+            held = self.held[name]
+            if len(held) > 2 * self.queued_frames + _COMPACT_FROM:
+                held = self.held[name] = deque(frame for frame in held if not frame.dropped)
+            while held and held[0].dropped:
+                held.popleft()
+            if not held:
+                del self.held[name]
 
     def flush(self, now: float) -> None:
         """Send as many queued frames as the transport and the window allow."""
@@ -118,6 +157,9 @@ class SendQueue:
                 if self._move_response_to_front():
                     continue
                 return
+            if self._must_hold(outgoing.message):
+                self.held.setdefault(outgoing.message.name, deque()).append(self._queue.popleft())
+                continue
             if not self._fits_window(outgoing):
                 self.blocked = True
                 return
@@ -201,6 +243,7 @@ class SendQueue:
             lost = sum(1 for outgoing in self.ledger.kept if not outgoing.bound and not outgoing.message.seq)
         self.ledger = ledger
 
+        self._requeue_held(list(self.held))
         for outgoing in self._queue:
             outgoing.is_inherited = True
             if outgoing.bound:

@@ -40,7 +40,7 @@ from relay.errors import (
     RelayError,
     Unavailable,
 )
-from relay.util.cycles import copy_error
+from relay.util.cycles import copy_error, weak_callback
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 from relay.wire.names import GROUP_PREFIX, PatternTable, matches
@@ -86,6 +86,7 @@ class _Entry[Options: (handshake.SubscribeOptions, handshake.RegisterOptions)](m
     requested: Options | None = None
     awaiting_response: tuple[_Interest[Options], ...] = ()
     expired: bool = False  # Whether it is waiting for a listener's new token.
+    is_restoring: bool = False  # Whether its token, which may allow publishing, has to be accepted again.
     is_muted: bool = True  # A muted entry is not in the table of patterns.
     precedes_seats: bool = False  # Whether the latest request was sent before the client had rejoined its rooms.
     has_reported_delay: bool = False  # Whether the application knows that restoring it is taking several attempts.
@@ -144,8 +145,8 @@ class InterestObserver[Options: (handshake.SubscribeOptions, handshake.RegisterO
         ``first`` is true if the server has not yet confirmed ``name`` in this session.
         """
 
-    def confirmed(self, name: str, sent: Options, reply: Message, now: float) -> None:
-        """Called when the server has confirmed the options ``sent``."""
+    def confirmed(self, name: str, sent: Options, reply: Message, now: float, is_restored: bool) -> None:
+        """Called when the server has confirmed the options ``sent``. ``is_restored`` if that ends an interruption."""
 
     def released(self, name: str) -> None:
         """Called when the name or pattern has lost its last listener."""
@@ -183,8 +184,8 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
         self._patterns: PatternTable[_Entry[Options]] = PatternTable()
         self._pending_leaves: Counter[str] = Counter()
         self._get_observer: Callable[[], InterestObserver[Options] | None] = get_observer
-        self.seat_checks: list[Callable[[], bool]] = []
-        """Functions that return whether a seat has yet to be reclaimed. A subscription may depend on that seat."""
+        self._seat_checks: list[Callable[[str | None], bool]] = []
+        """Functions that return whether a seat has yet to be reclaimed: one on which a channel may depend, or any."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -323,7 +324,25 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
         for entry in list(self._entries.values()):
             entry.confirmed = entry.request = None
             entry.awaiting_response = ()
+            self._mark_restoring(entry)
             self._sync(entry, now)
+
+    def _mark_restoring(self, entry: _Entry[Options]) -> None:
+        established = (interest for interest in entry.wanted.values() if interest.pending is None)
+        entry.is_restoring = any(getattr(interest.options, "token", "") for interest in established)
+        if entry.is_restoring:
+            self._requests.outbound.awaits_access = weak_callback(self._awaits_access)
+
+    def add_seat_check(self, is_rejoining: Callable[[str | None], bool]) -> None:
+        """Make subscriptions and publications wait for the seats in rooms, on which their permissions may depend."""
+        self._seat_checks.append(is_rejoining)
+        self._requests.outbound.awaits_access = weak_callback(self._awaits_access)
+
+    def _awaits_access(self, channel: str) -> bool:
+        """Return whether a subscription's token or a seat, which may allow publishing to a channel, is not back yet."""
+        if any(entry.is_restoring for entry in self._patterns.match(channel)):
+            return True
+        return any(is_rejoining(channel) for is_rejoining in self._seat_checks)
 
     def release_all(self, now: float) -> None:
         """Ask the server to remove all entries, without waiting for it. The listeners remain until :meth:`close`."""
@@ -348,7 +367,7 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
                 else:
                     self._effects.append(Ended(interest.listener, error))
         self._entries = {}
-        self.seat_checks = []
+        self._seat_checks = []
         self._patterns = PatternTable()
 
     # --- internals --------------------------------------------------------------------------------------------------
@@ -417,6 +436,7 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
         if not renewers:
             return False
         entry.expired = True
+        self._mark_restoring(entry)
         self._effects.append(TokenExpired(renewers[-1].listener, error))
         return True
 
@@ -483,7 +503,7 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
         self._send_request(entry, merged, now)
 
     def _is_rejoining_rooms(self) -> bool:
-        return any(is_rejoining() for is_rejoining in self.seat_checks)
+        return any(is_rejoining(None) for is_rejoining in self._seat_checks)
 
     def _sync_after_seats(self, entry: _Entry[Options], now: float) -> None:
         if self._requests.closed is not None:
@@ -518,6 +538,8 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
             forced=True,
             answer=lambda result, now: self._handle_response(entry, sent, result, now),
         )
+        if not self._requests.outbound.is_connected:
+            self._mark_restoring(entry)  # The old token may expire before the connection is back.
 
     def _handle_response(self, entry: _Entry[Options], sent: Options, result: Message | RelayError, now: float) -> None:
         interests = [
@@ -528,13 +550,15 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
         entry.request = None
 
         if isinstance(result, Message):
+            is_restored = entry.confirmed is None and any(interest.pending is None for interest in interests)
             entry.confirmed = entry.requested
+            entry.is_restoring = False
             entry.has_reported_delay = False
             self._stop_waiting_for_name(entry)
             self._unmute_if_due(entry)
             observer = self._get_observer()
             if observer is not None:
-                observer.confirmed(entry.name, sent, result, now)
+                observer.confirmed(entry.name, sent, result, now, is_restored)
             for interest in interests:
                 if interest.pending is not None:
                     self._confirm(interest, result)
@@ -553,6 +577,7 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
             self._retry_restoring(entry, result, now)
             return
         else:
+            entry.is_restoring = False
             for interest in interests:
                 if not self._finish_changes(interest, result):
                     self._refuse(entry, interest, result)

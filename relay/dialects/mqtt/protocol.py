@@ -392,7 +392,8 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
 
     # --- the session ----------------------------------------------------------------------------------------------
 
-    def accepts_gaps(self) -> bool:
+    def report_gap(self) -> bool:
+        # QoS 0 allows losses, and a disconnection would publish the client's will.
         return not self._session_state.reliable_names()
 
     def recall(self, memory: SessionState | None) -> SessionState | None:

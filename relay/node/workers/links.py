@@ -62,6 +62,8 @@ class WorkerLinkService(NodeService):
     _owns_exchange = True
     """Whether this service runs the message exchange, rather than the service that links the nodes."""
 
+    connector: NodeConnector
+
     def __init__(self, node: NodeServices) -> None:
         assert node.worker is not None
         self._worker = node.worker

@@ -326,6 +326,14 @@ class EventStreamProtocol(HttpStreamProtocol):
         elif kind == kinds.GOODBYE:
             self._send_end_notice(read(message, Goodbye))
 
+    def report_gap(self) -> bool:
+        for name in self._request.channels:
+            if self._buffered is None:
+                self._send_notice("gap", channel=name)
+            elif name not in self._gaps:
+                self._gaps.append(name)
+        return True
+
     def can_receive(self, message: Message) -> bool:
         return message.kind != kinds.PULL
 

@@ -11,7 +11,7 @@ The ``format`` parameter selects the response:
 
 To resume, a client sends the last event's ID in the ``Last-Event-ID`` header (as browsers do) or in the ``since``
 parameter. The publications that it missed are sent first. If some of them are no longer stored, the client also
-receives a ``gap`` event.
+receives a ``gap`` event, as it does when its node may have missed publications.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
+import { FakeSocket } from "./fake_socket.mjs";
+
 const { Rooms } = await import(process.argv[2]);
 const { connect } = await import(new URL("relay.js", process.argv[2]));
 const NOT_FOUND = 35;
@@ -16,6 +18,7 @@ async function joinRoom(options) {
     session: "first",
     options: { requestTimeoutMs: 60_000, pendingMax: 3 },
     _warnings: { checkOptions() {} },
+    _sender: { releaseChannels() {} },
     onPush: (name, handler) => handlers.set(name, handler),
     addEventListener: (name, listener) => handlers.set(name, listener),
     push: async () => {},
@@ -293,4 +296,39 @@ test("a reset counts the unconfirmed messages that were sent, but not those that
   const { detail } = await reset;
   client.close();
   assert.equal(detail.lost, 1);
+});
+
+test("a publication to the room's channel waits for the seat, and delays no other channel", async () => {
+  const published = [];
+  const seat = { room: "game.a", member: "m" };
+  let sessionCount = 0;
+  let grantSeat;
+  globalThis.WebSocket = class extends FakeSocket {
+    send(text) {
+      const { kind, seq, name } = JSON.parse(text);
+      if (kind === "hello") this.receive({ kind: "welcome", body: { session: `s${(sessionCount += 1)}` } });
+      if (kind === "publish") published.push(name);
+      if (name !== "$room.join") return;
+      grantSeat = () => {
+        this.receive({ kind: "reply", seq, body: seat });
+        this.receive({ kind: "push", name: "$room.state", body: { ...seat, tick: 0, time: 0, state: {} } });
+      };
+      if (sessionCount === 1) grantSeat();
+    }
+  };
+  const until = async (condition) => {
+    while (!condition()) await new Promise((resolve) => setTimeout(resolve, 5));
+  };
+  const client = await connect("ws://node.invalid/ws");
+  await new Rooms(client).join(seat.room);
+  grantSeat = undefined;
+  client._lost({ code: 1006 });
+  for (const name of ["game.a.chat", "lobby"]) await client.publish(name, 1, { ack: false });
+  await until(() => grantSeat);
+  const early = [...published];
+
+  grantSeat();
+  await until(() => published.length === 2);
+  await client.close();
+  assert.deepEqual([early, published], [["lobby"], ["lobby", "game.a.chat"]]);
 });

@@ -75,13 +75,13 @@ class FilteredRecoveryTests(unittest.TestCase):
         self.subscribe(tags=TAGS)
         self.lose_session()
         self.assert_fetches_tagged_event()
-        self.assertEqual(self.client.effects_of(Recovered), [Recovered("c.a", True)])
+        self.assertEqual(self.client.effects_of(Recovered), [Recovered("c.*", False), Recovered("c.a", True)])
 
     def test_throttled_pattern_reports_a_gap_in_a_new_session(self):
         self.subscribe(max_rate=1)
         self.lose_session()
         self.client.deliver(publication(8))
-        self.assertEqual(self.client.effects_of(Recovered), [Recovered("c.a", False)])
+        self.assertEqual(self.client.effects_of(Recovered), [Recovered("c.*", False), Recovered("c.a", False)])
         self.assertEqual(self.delivered_offsets(), [8])
 
     def test_live_event_survives_a_failed_recovery(self):

@@ -33,6 +33,12 @@ class ServerSentEventTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = EventsNode()
 
+    def test_gap_of_the_node_is_reported_for_each_channel(self) -> None:
+        listener = self.node.ask("?channel=news.a&channel=room.*")
+        (session,) = self.node.core.hub.sessions.values()
+        session.report_gap()
+        self.assertEqual(listener.events(), [("gap", "", {"channel": name}) for name in ("news.a", "room.*")])
+
     def test_one_stream_carries_channels_and_patterns(self) -> None:
         listener = self.node.ask("?channel=news.a&channel=room.*")
         self.assertEqual(listener.receive(), b":\n\n")

@@ -201,6 +201,7 @@ func (c command) subscribe(ctx context.Context) (recovered bool, err error) {
 		}
 	}
 	options := []relay.SubscribeOption{relay.AsMember("", c.Value), relay.OnPresence(onPresence), relay.WithUpdates()}
+	options = append(options, relay.OnGap(func(name string) { c.emit("missed", name) }))
 	for _, replay := range strings.Split(c.Replay, " and ") {
 		if replay != "" {
 			options = append(options, replays[replay])

@@ -124,6 +124,7 @@ class Application {
       client.addEventListener(name, () => emit("connected", name !== "away"));
     }
     for (const name of ["open", "reset"]) client.addEventListener(name, () => emit("session"));
+    client.addEventListener("recovered", ({ detail }) => detail.recovered || emit("missed", detail.channel));
     client.addEventListener("trouble", ({ detail: { message, error } }) => {
       emit("notice", error.code, { text: `${message?.kind}: ${error.message}` });
     });

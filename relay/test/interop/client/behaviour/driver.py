@@ -154,7 +154,7 @@ class Command:
     async def connect(
         self, url, timeout_ms, request_timeout_ms=30_000, heartbeat_ms=0, device="", keep_trying=False, **tokens
     ):
-        """Connect. Emits ``connected``, ``session``, ``notice`` and ``closed``."""
+        """Connect. Emits ``connected``, ``session``, ``missed``, ``notice`` and ``closed``."""
 
         def on_state(change):
             self.emit("connected", change.state == "ready")
@@ -176,6 +176,7 @@ class Command:
                 backoff_s_max=0.3,
             ),
             on_state=on_state,
+            on_recovered=lambda name, is_recovered: is_recovered or self.emit("missed", name),
             on_notice=lambda name, error: self.emit("notice", code_of(error), text=f"{name}: {error}"),
         )
         self.app.tasks["closed"] = self.loop.spawn(report_close())

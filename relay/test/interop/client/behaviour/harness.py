@@ -32,7 +32,11 @@ def node():
     process = NodeProcess(
         {
             "auth": {"jwt": [issuer], "expiry_warning_s": 3},
-            "channels": [{"pattern": "*.short", "history": {"messages_max": 2}}, {"pattern": "**", "history": {}}],
+            "channels": [
+                {"pattern": "*.short", "history": {"messages_max": 2}},
+                {"pattern": "*.live"},
+                {"pattern": "**", "history": {}},
+            ],
             "queues": [{"pattern": "**", "deliveries_max": 1}],
             "handlers": {"plugins": [f"{__package__}.{module}:Plugin" for module in ("plugin", "naming", "stalling")]},
         }

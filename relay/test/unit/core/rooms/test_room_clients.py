@@ -80,6 +80,21 @@ class ReconnectTests(InProcessCase):
         patch.restore()
         self.assertEqual(([listing.room for listing in rooms], rooms.incomplete), (["race.a"], True))
 
+    def test_publications_to_the_channel_of_the_room_wait_for_the_seat(self):
+        received = []
+        node_end = self.node_end
+        self.wait(self.connect_outside(ClientOptions(), user="bob").subscribe("*.*.chat", received.append).confirmed())
+        self.node_end = node_end
+        refusal = self.refuse_rejoins()
+        self.disconnect()
+        for name, value in (("race.a.chat", 1), ("lobby.a.chat", 2), ("race.a.chat", 3)):
+            ensureDeferred(self.client.publish(name, value))
+        self.wait_until(lambda: received)
+        self.assertEqual([event.value for event in received], [2])
+
+        refusal.restore()
+        self.wait_until(lambda: [event.value for event in received] == [2, 1, 3])
+
     def test_rate_follows_a_change(self):
         self.race.rate = 10
         self.wait_until(lambda: self.room.rate == 10)
