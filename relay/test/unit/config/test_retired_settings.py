@@ -91,6 +91,9 @@ class SwitchTests(FileCase):
         for settings in ({"cluster": {"api": "local"}}, {"redis": {"api": "local"}}, {"store": {"keys_api": "local"}}):
             self.assertIn('call: ["$raft.**"]', self.refusal(settings))
 
+    def test_journal_cannot_be_turned_off(self):
+        self.assertIn("QoS 0 does not use the journal", self.refusal({"stored_sessions": {"journal_bytes_max": 0}}))
+
     def test_malformed_section_is_reported_as_usual(self):
         for settings in ({"handlers": 3}, {"listeners": {"a": 1}}, {"listeners": [3]}, {"auth": []}):
             self.assertIn(f"{next(iter(settings))}", self.refusal(settings))
