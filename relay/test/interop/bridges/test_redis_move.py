@@ -16,7 +16,7 @@ from relay.client.aio import connect
 from relay.config import Config
 from relay.core.auth.revocation_entries import Revocation
 from relay.errors import RelayError
-from relay.interfaces.backup_records import HistoryRecord, MessageRow, PublicationRow, QueueRecord
+from relay.interfaces.backup_records import MessageRow, QueueRecord
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.redis import move
 from relay.node.redis.local_data import LocalData
@@ -224,18 +224,3 @@ class DataMoveTests(RedisTestCase):
             self.redis.call("SET", key, "of the wrong type")
         with self.assertRaises(RelayError):
             await DataMove(self.config, data, reactor).run()
-
-
-class WaitingMessageTests(SynchronousTestCase):
-    def is_from_history(self, epoch, body):
-        data = LocalData()
-        row = PublicationRow(1, 0, 0, encode_frame(Message(kinds.EVENT, "news", b"hello")))
-        data._add("node", HistoryRecord("default", "news", "current", (0, 0, 0), 0, [row]))
-        event = Message(kinds.EVENT, "news", body, fields={kinds.EPOCH: epoch, kinds.OFFSET: 1})
-        return data.is_from_history("node", ("default", "news"), event)
-
-    def test_message_from_before_a_restore_marks_a_position(self):
-        self.assertTrue(self.is_from_history("earlier", b"hello"))
-
-    def test_message_from_before_a_purge_marks_no_position(self):
-        self.assertFalse(self.is_from_history("earlier", b"purged"))

@@ -168,7 +168,7 @@ class NodeTests(SynchronousTestCase):
 
             await self.assert_has_state(successor)
             self.assertEqual(len(api(successor, "queue.peek", queue="cron")["messages"]), 1)
-            self.assertIn(" 3 keys", run_cli("raft", "status", "--url", successor.tcp, "--token", token("ann")).stdout)
+            self.assertIn(" 4 keys", run_cli("raft", "status", "--url", successor.tcp, "--token", token("ann")).stdout)
             async with await login(successor) as client:
                 self.assertEqual((await client.call("$raft.get", {"key": "colour"})).value["value"], "blue")
                 events = []

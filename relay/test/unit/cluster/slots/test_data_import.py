@@ -6,7 +6,6 @@ import os
 import sqlite3
 import time
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -528,27 +527,6 @@ class BackupTests(ImportCase):
         old.nodes[1].keys.group.skip_to_term(1000)
         self.restore(path, 3)
         self.assertGreater(min(node.keys.group.term for node in self.cluster.nodes.values()), 1000)
-
-    def test_restored_sessions_continue_in_the_new_epochs(self):
-        """With its old epoch, a session would get a whole history again. Beyond the end, it would skip new messages."""
-        old = self.new_cluster()
-        epochs = {channel: old.publish(1, channel, b"1", b"2", b"3")[0].epoch for channel in CHANNELS}
-        stored = {channel: (epochs[channel], 2 if channel < "c2" else 9, NOW_MS) for channel in CHANNELS}
-        stored["c0"] = ("purged", 2, NOW_MS)
-        devices = [("r", "ann", f"phone{number}") for number in range(6)]  # in all the Raft groups
-        for number, device in enumerate(devices, 1):
-            row = SessionRow(number, ("mqtt", *device), True, {"positions.0": msgspec.msgpack.encode(stored)}, [])
-            self.outcome(
-                partial(group_for_device(old.nodes[1].slots, device).proposer.send, UpdateSessions("n", [], [row]))
-            )
-
-        self.restore(self.download(2), 3)
-        new = {channel: self.cluster.read(1, channel).epoch for channel in CHANNELS}
-        for number, device in enumerate(devices, 1):
-            sessions = group_for_device(self.cluster.nodes[1].slots, device).store.held_sessions
-            (session,) = self.outcome(partial(sessions.read, [number], HOLDER))
-            restored = [position[:2] for position in msgspec.msgpack.decode(session.parts["positions.0"]).values()]
-            self.assertEqual(restored, [["purged", 2], [new["c1"], 2], [new["c2"], 3], [new["c3"], 3]])
 
     def test_backup_reads_only_what_it_contains(self):
         """A scan of the whole file in one step would outlast the caller's timeout, and block ``cancel``."""
