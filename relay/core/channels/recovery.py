@@ -558,6 +558,10 @@ class Recovery:
             self._hub.send_error(session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), error)
             self._subscription.recovery = None
             self._unsubscribe(session, self._name)
+        elif self.filling:
+            # The same happens to all subscribers of the channel. Until its turn, this one gets no more of its events.
+            self._cancelled = True
+            self._hub.gap_notices.add_closing(session, str(error))
         else:
             self._cancelled = True
             session.close(kinds.UNAVAILABLE, str(error))

@@ -48,14 +48,9 @@ def is_wanted(event: Message, session: Session, subscription: Subscription) -> b
 
 
 def takes_corrections(session: Session, subscription: Subscription) -> bool:
-    """Return whether a subscription has asked for last values, and has no other way to get what it has missed."""
-    channel = subscription.channel
-    if not subscription.options.retained:
-        return False
+    """Return whether a subscription has asked for last values, and does not get what it has missed from the journal."""
     cursor = None if session.persistent is None else session.persistent.cursor
-    if cursor is not None:
-        return channel.name not in cursor.names
-    return channel.is_pattern or session.hub.channel_rule(channel.name).history is None
+    return subscription.options.retained and (cursor is None or subscription.channel.name not in cursor.names)
 
 
 def has_subscribers(hub: Hub, realm_name: str, name: str) -> bool:

@@ -221,7 +221,9 @@ def repeat_last_values(hub: Hub, read_slots: RecoveryLimiter, table: BaseLastVal
     if table.is_in_memory:
         return
     for subscription in list(session.subscriptions.values()):
-        if takes_corrections(session, subscription):
+        channel = subscription.channel
+        is_recovered = not channel.is_pattern and table.history_kind(channel.name)
+        if takes_corrections(session, subscription) and not is_recovered:
             FetchingReplay(hub, read_slots, table, session, subscription).start(lambda: None, call)
 
 

@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from relay.wire import kinds
+
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
@@ -30,13 +32,23 @@ class GapNotices:
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self.is_catching_up = False
-        self._pending: dict[Session, None] = {}
+        self._pending: dict[Session, str] = {}
+        """The sessions to tell. One that has a text is closed with it, whatever its protocol."""
         self._sessions_per_step = SESSIONS_PER_STEP
         self._is_scheduled = False
 
     def add(self, sessions: Iterable[Session]) -> None:
         """Send a notice to each of ``sessions``, but never in the middle of the caller's delivery or migration."""
-        self._pending.update(dict.fromkeys(sessions))
+        for session in sessions:
+            self._pending.setdefault(session, "")
+        self._schedule()
+
+    def add_closing(self, session: Session, text: str) -> None:
+        """Close a session as ``unavailable`` in its turn, because one of its subscriptions cannot continue."""
+        self._pending[session] = text
+        self._schedule()
+
+    def _schedule(self) -> None:
         self._sessions_per_step = max(self._sessions_per_step, len(self._pending) // STEPS_MAX)
         if self._pending and not self._is_scheduled:
             self._is_scheduled = True
@@ -54,10 +66,12 @@ class GapNotices:
 
         self._hub.wheel.call_later(STEP_S, self._send_some)
         for session in list(islice(self._pending, self._sessions_per_step)):
-            del self._pending[session]
+            text = self._pending.pop(session)
             if session.ended:
                 continue
-            if session.migration is None:
-                session.report_gap()
+            if session.migration is not None:
+                self._pending[session] = text  # Its frames are being renumbered, and the migration may still fail.
+            elif text:
+                session.close(kinds.UNAVAILABLE, text)
             else:
-                self._pending[session] = None  # Its frames are being renumbered, and the migration may still fail.
+                session.report_gap()

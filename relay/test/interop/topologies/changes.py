@@ -7,6 +7,7 @@ The change happens at ``yield``, and ``fleet.changed`` is the process concerned.
 import asyncio
 
 from relay.client.files.sending import send
+from relay.core.internode.missed_messages import GATHER_S
 from relay.errors import ProviderLost
 from relay.node.data_layout import has_separate_stores
 from relay.test.interop.topologies.behaviour import (
@@ -264,6 +265,43 @@ async def users_of_a_frozen_node_are_online_afterwards(fleet):
     yield
     yield
     await assert_becomes(lambda: [count_open_events(user) for user in users], [1] * len(users))
+
+
+async def _collect_gaps(endpoints):
+    """Subscribe a client at each endpoint, and return the list that collects their gap notices."""
+    gaps = []
+    for endpoint in endpoints:
+        client = await endpoint.client(on_gap=gaps.append)
+        await client.subscribe("plain.gaps")
+        await client.publish("plain.gaps", 0)
+    return gaps
+
+
+@behaviour("messages and calls", "join")
+async def new_node_causes_no_gap(fleet):
+    gaps = await _collect_gaps(fleet.endpoints)
+    yield
+    await fleet.changed.publish("plain.gaps", 1)
+    await asyncio.sleep(GATHER_S + SETTLE_S)
+    assert_equal(gaps, [])
+
+
+@behaviour("messages and calls", "leave")
+async def stopped_node_causes_no_gap(fleet):
+    gaps = await _collect_gaps(fleet.endpoints)
+    await fleet.changed.publish("plain.gaps", 1, count=False)
+    yield
+    await asyncio.sleep(GATHER_S + SETTLE_S)
+    assert_equal(gaps, [])
+
+
+@behaviour("messages and calls", "freeze")
+async def subscriber_of_a_frozen_node_is_told_of_the_gap(fleet):
+    gaps = await _collect_gaps([fleet.changed])
+    yield
+    await fleet.a.publish("plain.gaps", 1)
+    yield
+    await until(lambda: gaps, "a gap notice")
 
 
 async def _wait_for_last_value(endpoint, channel, expected):

@@ -12,6 +12,7 @@ from relay.core.last_values.data_import import LastValueImport
 from relay.core.last_values.following import QUIET_MS
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces.records import LastValue, Publication
+from relay.test.support.clusters.reachability import count_notices
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.last_values import (
@@ -353,7 +354,7 @@ class CatchUpTests(SynchronousTestCase):
         ((tombstone,),) = (batch for batch, _ in self.disk.waiting)
         self.assertEqual((tombstone.frame, tombstone.expires_ms), (b"", 0))
 
-    def test_subscribers_reconnect_after_snapshot_gap(self) -> None:
+    def test_only_affected_subscribers_are_told_of_a_snapshot_gap(self) -> None:
         core: Core = self.core
         ann, bob = core.connect("ann"), core.connect("bob")
         ann.send(kinds.SUBSCRIBE, "disk.1")
@@ -363,15 +364,8 @@ class CatchUpTests(SynchronousTestCase):
         core.pass_time(0.1)
 
         core.router.histories.on_publications_missed(lambda realm, name: (realm, name) == ("default", "disk.1"))
-        for name in ("disk.1", "disk.2"):
-            frame = encode_frame(Message(kinds.EVENT, name, b"late"))
-            core.router.histories.deliver_shared(
-                "default", name, "e", Publication(9, int(core.hub.unix_time() * 1000), 0, frame)
-            )
         core.pass_time(0.1)
-
-        self.assertEqual((ann.goodbye().reason, ann.receive(kinds.EVENT)), (kinds.UNAVAILABLE, []))
-        self.assertEqual([message.name for message in bob.receive(kinds.EVENT, kinds.GOODBYE)], ["disk.2"])
+        self.assertEqual((count_notices(ann), count_notices(bob)), (1, 0))
 
     def test_patterns_find_values_of_shared_history(self) -> None:
         core: Core = self.core

@@ -14,6 +14,7 @@ from relay.interfaces import IDirectory, ILocalNode, INodeTransport, IRaftReceiv
 from relay.internode.codec import EVENT, TARGETED
 from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
+from relay.test.support.clusters.reachability import count_notices
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import UserPresence, read
@@ -327,11 +328,10 @@ class HistoryTests(MessageTestCase):
         ann = cluster.connect(1, "ann")
         for name in ("mem.a", "$user.bob"):
             self.ask(ann, kinds.SUBSCRIBE, name)
-        (session,) = cluster.cores[1].hub.sessions.values()
 
         cluster.cores[1].histories.on_publications_missed(lambda realm, name: True, "memory")
         cluster.settle()
-        self.assertTrue(session.ended)
+        self.assertEqual(count_notices(ann), 1)
 
     def test_publication_is_stored_on_every_node(self):
         for name in ("mem.a", "disk.a"):

@@ -12,7 +12,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import ChannelRule, Config
 from relay.config.history import ChannelHistory
+from relay.core.channels.recovery import Recovery
+from relay.core.sessions import gap_notices
+from relay.errors import Unavailable
 from relay.store.memory import history_transfer
+from relay.test.support.clusters.reachability import count_notices
 from relay.test.support.clusters.whole_cluster import WholeCluster
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
@@ -142,6 +146,24 @@ class MemoryTests(SynchronousTestCase):
             (reply["recovered"], [event.body for event in subscriber.receive(kinds.EVENT)]), (False, [b"1", b"2"])
         )
 
+    def test_subscribers_of_a_lost_history_are_closed_a_few_at_a_time_and_get_nothing_after_the_gap(self):
+        self.patch(gap_notices, "STEP_S", 5)
+        subscribers = [self.subscriber(self.third)[0] for _ in range(2)]
+        self.ask(self.guest(self.third), kinds.PUBLISH, b"1")
+        core = self.all.cores[self.third]
+        core.hub.gap_notices._sessions_per_step = 1
+        (channel,) = [each for each in core.hub.realms["default"].channels.values() if each.position]
+        for session, subscription in channel.members.items():
+            core.histories.continuity.report_gap(session, subscription, (channel.position[0], 0))
+        self.patch(Recovery, "_send_page", lambda recovery, page: recovery._fail(Unavailable("trimmed")))
+        self.all.run(1)
+        self.ask(self.guest(self.third), kinds.PUBLISH, b"2")
+        self.assertEqual([each.peer.closed for each in subscribers], [kinds.UNAVAILABLE, None])
+
+        self.all.run(5)
+        self.assertEqual(subscribers[1].peer.closed, kinds.UNAVAILABLE)
+        self.assertEqual([event.body for event in subscribers[1].receive(kinds.EVENT)], [b"1"])
+
     def test_isolated_node_rejects_and_discards_its_history(self):
         ann = self.guest(self.leader)
         bob = self.guest(self.third)
@@ -156,7 +178,7 @@ class MemoryTests(SynchronousTestCase):
 
         self.all.join(self.leader)
         self.all.run(1.0)
-        self.assertEqual(subscriber.goodbye().reason, kinds.UNAVAILABLE)
+        self.assertEqual(count_notices(subscriber), 1)
         self.assertEqual(self.all.stores[self.leader].statistics(), {"memory_bytes": 0})
 
         after = self.ask(ann, kinds.PUBLISH, b"3")
