@@ -39,7 +39,7 @@ services:
     command:
       - sh
       - -c
-      - exec valkey-server --appendonly yes --requirepass "$${REDIS_PASSWORD:?add it to secrets.env}"
+      - exec valkey-server --appendonly yes --appendfsync always --requirepass "$${REDIS_PASSWORD:?add it to secrets.env}"
     volumes: ["data:/data"]
     restart: unless-stopped
 

@@ -1,6 +1,6 @@
 """Settings for a Redis server or cluster that nodes share: the ``redis`` section."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
@@ -114,8 +114,12 @@ class Redis(Section, frozen=True, kw_only=True):
         ),
     ] = 0.0
     wait_replicas: Annotated[
-        int, Meta(ge=0, le=16, description="replicas that must have a write before relay acknowledges it")
-    ] = 0
+        Literal["connected"] | Annotated[int, Meta(ge=0, le=16)],
+        Meta(
+            description="replicas that must have a write before relay acknowledges it; `connected`: all that are "
+            "connected, and at least one if there has been one"
+        ),
+    ] = "connected"
     wait_aof: Annotated[
         bool,
         Meta(
@@ -123,6 +127,9 @@ class Redis(Section, frozen=True, kw_only=True):
             "or Valkey"
         ),
     ] = False
+    expect_sync: Annotated[
+        bool, Meta(description="report a problem if Redis acknowledges writes before it has synced them to its disk")
+    ] = True
     keys: ClusterKeys = ClusterKeys()
     api: Annotated[
         LocalAccess,

@@ -17,6 +17,7 @@ ProblemKind = Literal[
     "divergence",
     "dropped",
     "duplicate-id",
+    "durability",
     "eviction",
     "founding",
     "import",

@@ -32,6 +32,7 @@ Modules:
     lua/, lua_files       the Lua code, and its loader
     history, scripts      channel history
     history_catalog       lists the channels that have a history
+    replicas              decides how many replicas a write waits for
     history_confirmer     keeps unconfirmed publications from stored sessions
     history_expiry        finds the histories that the sweeper must visit
     history_feed          subscribes to publications, with ``shard_subscriber``

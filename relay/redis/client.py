@@ -87,8 +87,10 @@ class RedisClient:
 
     @property
     def confirms_writes(self) -> bool:
-        """Whether a durable write waits for replicas or the append-only file."""
-        return self._login.durability.requires_waiting
+        """Whether a durable write may currently wait for replicas or the append-only file."""
+        if self._login.durability.always_waits:
+            return True
+        return any(primary.confirmer is not None and primary.confirmer.is_needed for primary in self.primaries)
 
     @property
     def up(self) -> bool:

@@ -20,6 +20,8 @@ from __future__ import annotations
 from binascii import crc_hqx
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from itertools import count
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, fail, gatherResults
@@ -206,10 +208,16 @@ class RedisCluster:
 
         command = _Command(words, self._clock.seconds() + self._timeout_s)
         if durable:
-            command.result.addCallback(lambda reply: command.connection.confirm_write(reply))
+            find_tag = partial(self._find_shard_tag, queue.slot)
+            command.result.addCallback(lambda reply: command.connection.confirm_write(reply, find_tag))
         queue.waiting.append(command)
         self._send_waiting(queue)
         return command.result
+
+    def _find_shard_tag(self, slot: int) -> str:
+        """Return a hash tag of the primary that serves ``slot``, which is the same for all its slots and all nodes."""
+        tags = (f"{{{number}}}:" for number in count())
+        return next(tag for tag in tags if self._owners[slot_of(tag)] == self._owners[slot])
 
     def _send_waiting(self, queue: _KeyQueue) -> None:
         """Send a key's waiting commands, as far as that is possible without changing the order in which they run."""

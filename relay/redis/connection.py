@@ -37,6 +37,7 @@ from txredisapi import TimeoutError as ReplyTimeout
 from zope.interface import implementer
 
 from relay.redis.durability import Durability, WriteConfirmer
+from relay.redis.replicas import ReplicaRecord
 from relay.redis.server_clock import ServerClock, is_forbidden
 from relay.util.beat import start_aligned
 from relay.util.coroutines import AcyclicDeferred
@@ -148,7 +149,8 @@ class RedisConnection:
         self.login_id = ""
         self.requires_hash_tags = False
         self.server_clock = ServerClock()
-        self._confirmer: WriteConfirmer | None = None
+        self.replicas = ReplicaRecord()
+        self.confirmer: WriteConfirmer | None = None
         self._stopped = False
         self._up = up
         self._down = down
@@ -197,11 +199,12 @@ class RedisConnection:
         if self.protocol is not None:
             self.protocol.transport.write(b"".join(self.protocol._build_command(*words) for words in commands))
 
-    def confirm_write(self, reply: object) -> Any:
+    def confirm_write(self, reply: object, find_tag: Callable[[], str] = str) -> Any:
         """Pass on the reply to a write once that write is durable. Add this as the command's first callback."""
-        if self._confirmer is None:
+        confirmer = self.confirmer
+        if confirmer is None or not (confirmer.is_needed or confirmer.is_running):  # It must not overtake the others.
             return reply
-        return self._confirmer.confirm().addCallback(lambda _: reply)
+        return confirmer.confirm(find_tag).addCallback(lambda _: reply)
 
     def drop(self, reason: str) -> None:
         """Log a failure and reconnect, unless the connection is already down."""
@@ -271,8 +274,9 @@ class RedisConnection:
         self.login_id = secrets.token_hex(LOGIN_ID_BYTES)
         self.error = ""
         self._outages.mark_healthy(self)
-        if self._login.durability.requires_waiting:
-            self._confirmer = WriteConfirmer(protocol, self._login.durability, self._login.timeout_s)
+        self.replicas.logged_in()
+        self._observe_replicas()
+        self.confirmer = WriteConfirmer(protocol, self._login.durability, self._login.timeout_s, self.replicas)
 
         can_be_demoted = self._login.primary and self.info
         if can_be_demoted and self.message is None and not self._stopped:
@@ -291,12 +295,22 @@ class RedisConnection:
                 reply.trap(RedisError)  # a broken connection is reported by ``lost``
                 return
             self.info.update(parse_info(reply))
+            self._observe_replicas()
             if self.info.get("role") == "slave" and not self.cluster:
                 self.drop(REPLICA)
 
         if not self._is_checking_role:
             self._is_checking_role = True
             self.execute("INFO", "replication").addBoth(answered)
+
+    def _observe_replicas(self) -> None:
+        if self._login.durability.replicas == "connected":
+            self.replicas.observe(self.info)
+        if self.replicas.has_news and self.protocol is not None:
+            recording = Deferred.fromCoroutine(self.replicas.synchronize(self.protocol, lambda: self.replicas.key))
+            recording.addErrback(
+                lambda failure: failure.trap(RedisError)
+            )  # a broken connection is reported by ``lost``
 
     def _stop_checking(self) -> None:
         if self._role_checks.running:

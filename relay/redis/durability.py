@@ -6,12 +6,15 @@ round of them is therefore in flight, and the writes that finish in the meantime
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, Literal
 
 import attrs
 from twisted.internet.defer import Deferred
 from txredisapi import RedisError
+
+from relay.redis.replicas import ReplicaRecord
+from relay.redis.server_clock import is_forbidden
 
 TIMEOUT_SHARE: Final = 0.4
 """The part of a connection's reply timeout for which it may be blocked, so that other commands do not time out."""
@@ -23,15 +26,20 @@ class NotConfirmed(RedisError):  # type: ignore[misc]  # txredisapi has no types
 
 @attrs.frozen(kw_only=True)
 class Durability:
-    """Where a write must be before it is acknowledged, in addition to the primary's memory."""
+    """Where a write must be before it is acknowledged, in addition to the primary's memory.
 
-    replicas: int = 0
+    Attributes:
+        prefix: The prefix of the key of a ``ReplicaRecord``.
+    """
+
+    replicas: int | Literal["connected"] = 0
     aof: bool = False
+    prefix: str = ""
 
     @property
-    def requires_waiting(self) -> bool:
-        """Whether the primary's reply to a write is not enough."""
-        return self.aof or self.replicas > 0
+    def always_waits(self) -> bool:
+        """Whether the reply to a write is not enough, even from a primary that has never had a replica."""
+        return self.aof or self.replicas not in (0, "connected")
 
     def describe_obstacle(self, info: Mapping[str, str]) -> str:
         """Return why a server with this reply to INFO can never confirm a write, or "" if it can."""
@@ -45,41 +53,62 @@ class Durability:
 
 
 class WriteConfirmer:
-    """Confirms the writes made through one txredisapi protocol, whose replies time out after ``timeout_s``."""
+    """Confirms the writes made through one txredisapi protocol, whose replies time out after ``timeout_s``.
 
-    def __init__(self, protocol: Any, durability: Durability, timeout_s: float) -> None:
+    Attributes:
+        is_running: Whether any write is waiting.
+        lacks_wait: Whether the server has replicas but refuses WAIT, so that writes cannot wait for them.
+    """
+
+    def __init__(self, protocol: Any, durability: Durability, timeout_s: float, replicas: ReplicaRecord) -> None:
+        self.lacks_wait = False
         self._protocol = protocol
         self._durability = durability
+        self._replicas = replicas
         self._timeout_ms = max(1, int(timeout_s * TIMEOUT_SHARE * 1000))
         self._waiting: list[Deferred[None]] = []
-        self._is_running = False
+        self.is_running = False
 
-    def confirm(self) -> Deferred[None]:
-        """Return a Deferred that fires when the writes made so far are durable, or fails with ``NotConfirmed``."""
+    @property
+    def is_needed(self) -> bool:
+        """Whether the reply to a write may have to wait."""
+        if self._durability.always_waits:
+            return True
+        return self._durability.replicas == "connected" and not self._replicas.is_known_to_be_alone
+
+    def confirm(self, find_tag: Callable[[], str]) -> Deferred[None]:
+        """Return a Deferred that fires when the writes made so far are durable, or fails with ``NotConfirmed``.
+
+        Args:
+            find_tag: Returns what a key must contain to belong to this server.
+        """
         confirmed: Deferred[None] = Deferred()
         self._waiting.append(confirmed)
-        if not self._is_running:
-            self._is_running = True
-            Deferred.fromCoroutine(self._confirm_all())
+        if not self.is_running:
+            self.is_running = True
+            Deferred.fromCoroutine(self._confirm_all(find_tag))
         return confirmed
 
-    async def _confirm_all(self) -> None:
+    async def _confirm_all(self, find_tag: Callable[[], str]) -> None:
         while self._waiting:
             waiting = self._waiting
             self._waiting = []
             try:
-                await self._wait()
+                await self._wait(find_tag)
             except RedisError as error:
                 for confirmed in waiting:
                     confirmed.errback(NotConfirmed(str(error)))
             else:
                 for confirmed in waiting:
                     confirmed.callback(None)
-        self._is_running = False
+        self.is_running = False
 
-    async def _wait(self) -> None:
+    async def _wait(self, find_tag: Callable[[], str]) -> None:
         required = self._durability.replicas
-        if required:
+        if required == "connected":
+            await self._replicas.synchronize(self._protocol, lambda: f"{self._durability.prefix}:{find_tag()}replicas")
+            await self._wait_for_connected_replicas()
+        elif required:
             count = await self._protocol.execute_command("WAIT", required, self._timeout_ms)
             if count < required:
                 raise NotConfirmed(f"only {count} of {required} replicas confirmed the write (redis.wait_replicas)")
@@ -89,12 +118,40 @@ class WriteConfirmer:
             if not is_synced:
                 raise NotConfirmed("the append-only file was not synced in time (redis.wait_aof)")
 
+    async def _wait_for_connected_replicas(self) -> None:
+        required = self._replicas.required_count
+        if not required:
+            return
+        try:
+            count = await self._protocol.execute_command("WAIT", required, self._timeout_ms)
+        except RedisError as error:
+            if not is_forbidden(error):
+                raise
+            self.lacks_wait = True  # Some managed services have no WAIT. That is reported as a problem.
+            return
+
+        self.lacks_wait = False
+        if count < required:
+            raise NotConfirmed(f"only {count} of {required} replicas confirmed the write (redis.wait_replicas)")
+
+
+def describe_missing_sync(info: Mapping[str, str], appendfsync: str, wait_aof: bool) -> str:
+    """Return why a server acknowledges writes that are not on its disk, or "". ``appendfsync`` is "" if unknown."""
+    if info.get("aof_enabled") == "0":
+        return (
+            "Redis has no append-only file, so a restart loses recent writes; set `appendonly yes` and "
+            "`appendfsync always`, or accept that with `redis.expect_sync: false`"
+        )
+    if appendfsync in ("everysec", "no") and not wait_aof:
+        return (
+            f"Redis has `appendfsync {appendfsync}`, so a crash of its host loses recent writes; set "
+            "`appendfsync always`, or accept that with `redis.expect_sync: false`"
+        )
+    return ""
+
 
 def describe_risks(info: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each way in which a server with this reply to INFO is set up to lose data."""
-    if info.get("aof_enabled") == "0":
-        yield "Redis has no append-only file, so a restart loses recent writes; set `appendonly yes`"
-
+    """Yield a warning if a server with this reply to INFO is set up to evict data."""
     policy = info.get("maxmemory_policy", "noeviction")
     if policy != "noeviction" and info.get("maxmemory") != "0":
         yield f"Redis may evict relay's data when it is full ({policy}); set `maxmemory-policy noeviction`"

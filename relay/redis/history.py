@@ -123,7 +123,6 @@ class RedisHistory:
     ) -> None:
         self._check_frame = check_frame
         self.has_channel_topics = has_channel_topics
-        self.confirms_writes = client.confirms_writes
         self.broadcast_channel = f"{names}:feed"
         self.full_realms: frozenset[str] = frozenset()
         self._client = client
@@ -176,6 +175,11 @@ class RedisHistory:
             script, partition, key, self._run_id(), self.channel_topic(realm, channel), *arguments, durable=durable
         )
         return reply.addErrback(_raise_relay_error)
+
+    @property
+    def confirms_writes(self) -> bool:
+        """Whether Redis may currently show a publication before it is durable."""
+        return self._client.confirms_writes
 
     async def confirm(self, realm: str, channel: str) -> str:
         """Wait until all writes to a channel's partition are durable, and return its epoch. Raises ``RelayError``.

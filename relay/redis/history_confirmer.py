@@ -83,7 +83,7 @@ class HistoryConfirmer:
 
     def applies_to(self, key: ChannelKey) -> bool:
         """Return whether a channel's publications have to wait for confirmation."""
-        return key in self._held or self._has_stored_sessions(key)
+        return key in self._held or (self._has_stored_sessions(key) and self._history.confirms_writes)
 
     def hold(self, key: ChannelKey, epoch: str, publication: Publication) -> None:
         """Return a live publication to the subscriber once it is confirmed, or have its channel catch up."""

@@ -68,7 +68,7 @@ def _prepare(site: Site, secrets: SecretFiles) -> Iterator[Step]:
         links = f", and only the nodes port {Node().link_port}" if site.cluster is not None else ""
         yield [f"In the hosts' firewalls, let only nginx reach port {Node().web_port}{links}."]
     if site.uses_redis:
-        yield ["Run Redis with a password, `appendonly yes` and `maxmemory-policy noeviction`."]
+        yield ["Run Redis with a password, `appendonly yes`, `appendfsync always` and `maxmemory-policy noeviction`."]
     package = "'.[redis]'" if site.uses_redis else "."
     # The project was developed on this version. A host's own python3 is often too old for relay.
     python = f"{sys.version_info.major}.{sys.version_info.minor}"

@@ -36,8 +36,9 @@ class FeedReceiver(Protocol):
 class JournalFeed(Protocol):
     """Sends the new entries of one realm that match some names or patterns. The coroutines raise ``RelayError``."""
 
-    needs_confirmation: bool
-    """Whether the store shows entries before they are as durable as their publishers require."""
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether the store shows entries before they are as durable as their publishers require."""
 
     def follow(self, name: str) -> None:
         """Add a name or pattern. It takes effect during the next ``find_end`` at the latest."""

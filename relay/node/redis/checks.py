@@ -9,7 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
-from txredisapi import RedisError
+from txredisapi import RedisError, ResponseError
 
 from relay.config import Config
 from relay.config.redis import RedisUsers
@@ -21,19 +21,24 @@ from relay.node.service import NodeService, NodeServices
 from relay.redis import requirements
 from relay.redis.client import RedisClient
 from relay.redis.connection import RedisConnection
-from relay.redis.durability import describe_risks
+from relay.redis.durability import describe_missing_sync, describe_risks
 from relay.redis.requirements import Access
 from relay.util.reactor_interface import IReactor
 
 log = Logger()
 
 RECHECK_S: Final = 5.0
+RECHECK_SYNC_S: Final = 60.0
 POLL_S: Final = 0.02
 NO_INFO: Final = (
     "Redis does not permit INFO, so a restart cannot be detected; all histories therefore get a new epoch whenever a "
     "node connects, and returning clients get `recovered: false`; add +info to relay's ACL user"
 )
 NO_TIME: Final = "Redis does not tell its time, so this node's clock decides expiry; add +time to relay's ACL user"
+NO_WAIT: Final = (
+    "Redis has replicas but refuses WAIT, so a failover can lose acknowledged writes; add +wait to relay's ACL user, "
+    "or accept that with `redis.wait_replicas: 0`"
+)
 NO_SCAN: Final = (
     "Redis does not permit SCAN, so relay cannot list the histories, or find those that its index has lost; "
     "add +scan to relay's ACL user"
@@ -41,10 +46,15 @@ NO_SCAN: Final = (
 
 
 class RedisCheck:
-    """One check of the Redis of ``config``. It has connections of its own, because it subscribes on them."""
+    """One check of the Redis of ``config``. It has connections of its own, because it subscribes on them.
+
+    Attributes:
+        missing_sync: The warning, if any, that Redis does not sync its writes to disk.
+    """
 
     def __init__(self, config: Config, reactor: IReactor) -> None:
         assert config.redis is not None
+        self.missing_sync = ""
         self._settings = config.redis
         self._reactor = reactor
         self._prefix = f"{key_prefix(config.redis)}:"
@@ -94,6 +104,8 @@ class RedisCheck:
             return
         yield from requirements.check_version(primary.info)
         needed = self._settings.wait_replicas
+        if needed == "connected":
+            return
         replicas = int(primary.info.get("connected_slaves", needed))
         if self._has_histories and replicas < needed:
             yield (
@@ -106,6 +118,14 @@ class RedisCheck:
         if not self._has_histories:
             return []
         warnings = list(describe_risks(primary.info)) if self._has_store else []
+        if self._settings.expect_sync:
+            appendfsync = await _read_appendfsync(primary)
+            if warning := describe_missing_sync(primary.info, appendfsync, self._settings.wait_aof):
+                self.missing_sync = warning
+                warnings.append(warning)
+        if self._settings.wait_replicas == "connected" and primary.replicas.required_count:
+            if await requirements.find_refusals(primary, Access(self._prefix, requirements.WAIT_REPLICAS)):
+                warnings.append(NO_WAIT)
         if not primary.info:
             warnings.append(NO_INFO)
         if primary.server_clock.offset_s is None:
@@ -124,7 +144,7 @@ class RedisCheck:
         trials: list[str] = list(requirements.LAST_SEEN)
         if self._has_histories:
             trials += requirements.HISTORIES
-            if self._settings.wait_replicas:
+            if self._settings.wait_replicas not in (0, "connected"):
                 trials += requirements.WAIT_REPLICAS
             if self._settings.wait_aof:
                 trials += requirements.WAIT_AOF
@@ -153,6 +173,7 @@ class RedisCheckService(NodeService):
         self._node = node
         self._client = node[RedisClientService].client
         self._findings = Findings()
+        self._missing_sync = ""
         self._checked_logins: list[str] | None = None
         self._next_check_s = 0.0
         self._checking: Deferred[None] | None = None
@@ -166,15 +187,17 @@ class RedisCheckService(NodeService):
             return
         logins = [primary.login_id for primary in self._client.primaries]
         is_outdated = logins != self._checked_logins or self._findings.errors
-        if is_outdated and now_s >= self._next_check_s:
+        may_sync_now = self._missing_sync and now_s >= self._next_check_s + RECHECK_SYNC_S
+        if may_sync_now or (is_outdated and now_s >= self._next_check_s):
             self._checked_logins = logins
             self._next_check_s = now_s + RECHECK_S
             self._checking = Deferred.fromCoroutine(self._check())
             self._checking.addErrback(_log_unless_cancelled)
 
     async def _check(self) -> None:
+        check = RedisCheck(self._node.config, self._node.reactor)
         try:
-            findings = await RedisCheck(self._node.config, self._node.reactor).run()
+            findings = await check.run()
         except Unavailable as error:
             # The node's own connections report an outage.
             log.debug("the check of Redis will be repeated: {error}", error=str(error))
@@ -183,6 +206,7 @@ class RedisCheckService(NodeService):
 
         previous = self._findings
         self._findings = findings
+        self._missing_sync = check.missing_sync
         for message in findings.errors:
             if message not in previous.errors:
                 log.error("{message}", message=message)
@@ -191,14 +215,37 @@ class RedisCheckService(NodeService):
                 log.warn("{message}", message=message)
 
     def problems(self) -> Iterator[Problem]:
-        """Report what the latest check found missing."""
+        """Report what the latest check found missing, and what writes have found."""
         for message in self._findings.errors:
             yield Problem("redis", message)
+        if self._missing_sync:
+            yield Problem("durability", self._missing_sync)
+
+        confirmers = [primary.confirmer for primary in self._client.primaries if primary.confirmer is not None]
+        if any(confirmer.lacks_wait for confirmer in confirmers):
+            yield Problem("durability", NO_WAIT)
+            return
+        for primary in self._client.primaries:
+            if primary.protocol is not None and primary.replicas.key and primary.replicas.is_replica_missing:
+                yield Problem(
+                    "redis",
+                    "a primary of Redis has lost its last replica, so writes fail; start one, or if it is gone for "
+                    f"good, delete the key {primary.replicas.key}",
+                )
 
     def stopService(self) -> None:
         super().stopService()
         if self._checking is not None:
             self._checking.cancel()
+
+
+async def _read_appendfsync(primary: RedisConnection) -> str:
+    """Return the server's setting ``appendfsync``, or "" if it does not tell, as managed services do not."""
+    try:
+        reply = await primary.execute("CONFIG", "GET", "appendfsync")
+    except ResponseError:
+        return ""
+    return str(reply[1].decode()) if reply else ""
 
 
 def _log_unless_cancelled(failure: Failure) -> None:

@@ -72,7 +72,7 @@ class RedisService(LeaderlessStatus, NodeService):
 
         history = self._stores.history
         self._missed_channels = MissedChannels(self._core.hub, self._stores.catalog, lambda: self.history_subscriber)
-        self._confirmer = self._create_confirmer() if history.confirms_writes else None
+        self._confirmer = self._create_confirmer()
         self.history_subscriber: RedisHistorySubscriber = RedisHistorySubscriber(
             history,
             self._core.router.histories.queue_shared,
@@ -278,9 +278,7 @@ class RedisLookupService(RedisService):
     def _catch_up(self, done: Callable[[bool], object]) -> None:
         """Call ``done(True)`` once everything stored so far has been delivered here, or ``done(False)`` if in doubt."""
         replies = self.feed.shards.drain()
-        confirmer = self._confirmer
-        if confirmer is not None:
-            replies.addCallback(lambda _: confirmer.drain())
+        replies.addCallback(lambda _: self._confirmer.drain())
         replies.addTimeout(CATCH_UP_S, self._reactor)
         replies.addCallbacks(lambda _: done(self.history_subscriber.is_live), lambda failure: done(False))
 

@@ -195,7 +195,7 @@ def client_for(config: Redis, reactor: IReactor, writes: bool = True, first_entr
         database=config.database,
         timeout_s=config.silent_s,
         primary=writes or bool(config.sentinels),
-        durability=Durability(replicas=config.wait_replicas, aof=config.wait_aof),
+        durability=Durability(replicas=config.wait_replicas, aof=config.wait_aof, prefix=key_prefix(config)),
         untagged_keys=declared_keys(key_prefix(config)) if writes else (),
     )
     return RedisClient(entries[first_entry:] + entries[:first_entry], server, login, _describe_server(config), reactor)

@@ -38,7 +38,6 @@ class RedisJournalFeed:
     """Implements ``JournalFeed`` on the connections of ``history_feed``."""
 
     def __init__(self, history: RedisHistory, history_feed: HistoryFeed, realm: str, receiver: FeedReceiver) -> None:
-        self.needs_confirmation = history.confirms_writes
         self._history = history
         self._history_feed = history_feed
         # The receiver owns this feed.
@@ -53,6 +52,11 @@ class RedisJournalFeed:
         self._sent_probe = 0
         self._received_probe = 0
         history_feed.add_listener(self._probe_topic, self)
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether Redis currently shows entries before they are durable."""
+        return self._history.confirms_writes
 
     def follow(self, name: str) -> None:
         """Subscribe to the topics of a name or pattern."""

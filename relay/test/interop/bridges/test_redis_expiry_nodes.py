@@ -27,7 +27,7 @@ class NodeTests(SynchronousTestCase):
     def start_node(self, acl, store, ahead_s=0, **settings):
         self.redis = RedisProcess("--user", *acl.split())
         self.addCleanup(self.redis.close)
-        redis = {"address": self.redis.start().address, **LOGIN}
+        redis = {"address": self.redis.start().address, "expect_sync": False, **LOGIN}
         self.node = NodeProcess({"store": {"kind": store}, "redis": redis, "channels": CHANNELS, **settings})
         self.addCleanup(self.node.close)
         if "schedules" in settings:

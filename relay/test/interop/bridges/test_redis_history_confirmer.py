@@ -22,7 +22,7 @@ class ConfirmerTests(RedisTestCase):
         self.replica = self.server()
         self.replica.follow(self.primary)
         self.store = self.history(await self.connected(self.primary.address, wait_replicas=1, silent_s=2))
-        self.writer = self.history(await self.connected(self.primary.address))
+        self.writer = self.history(await self.connected(self.primary.address, wait_replicas=0))
         await self.stored(self.store, "ready")
 
         self.delivered = []

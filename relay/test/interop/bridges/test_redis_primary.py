@@ -32,7 +32,7 @@ class PrimaryTests(RedisTestCase):
 
     async def setUp(self):
         self.redis = self.server(valkey=self.valkey)
-        self.client = await self.connected(self.redis.address, silent_s=60)
+        self.client = await self.connected(self.redis.address, silent_s=60, wait_replicas=0)
         self.log = self.history(self.client)
 
     async def test_new_channels_respect_maxmemory(self):
@@ -76,7 +76,7 @@ class PrimaryTests(RedisTestCase):
         await self.until(lambda: other.call("DBSIZE") == self.redis.call("DBSIZE"))
         other.call("REPLICAOF", "NO", "ONE")
         lost = await self.stored(self.log, "a", b"lost")
-        await self.stored(self.history(await self.connected(other.address)), "a", b"two")
+        await self.stored(self.history(await self.connected(other.address, wait_replicas=0)), "a", b"two")
         self.redis.follow(other)
         self.redis.call("REPLICAOF", "NO", "ONE")
         await self.stored(self.log, "b")

@@ -156,6 +156,16 @@ class CheckTests(RedisTestCase):
         (warning,) = (await self.check(self.server().address, STORE)).warnings
         self.assertIn("appendonly yes", warning)
 
+    async def test_append_only_file_must_be_synced_for_each_write(self):
+        server = self.server("--appendonly", "yes")
+        (warning,) = (await self.check(server.address, HISTORIES)).warnings
+        self.assertIn("`appendfsync everysec`", warning)
+        server.call("CONFIG", "SET", "appendfsync", "always")
+        self.assertEqual((await self.check(server.address, HISTORIES)).warnings, [])
+
+    async def test_missing_sync_can_be_accepted(self):
+        self.assertEqual((await self.check(self.server().address, STORE, expect_sync=False)).warnings, [])
+
     async def test_wrong_password_is_not_shown(self):
         server = self.server()
         set_user(server, ACL)
@@ -206,6 +216,11 @@ class NodeTests(SynchronousTestCase):
 
         set_user(self.redis, "relay +xadd")
         self.node.wait_until(lambda: "xadd" not in self.readiness())
+
+    def test_missing_sync_is_a_problem(self):
+        self.node.start()
+        self.node.wait_until(lambda: "appendonly yes" in self.readiness())
+        self.assertEqual(self.node.metrics()['relay_problems{kind="durability"}'], 1)
 
     def check_config(self, *options):
         self.node.write_config()
