@@ -18,7 +18,7 @@ State:
     - The processes with the clients own the truth about a subject. The table records only what receivers were told.
     - The node that opens an event stores it. Copies go to all nodes with webhooks, or where names are looked up, to the
       subject's two keepers. They store their copies when a process is lost.
-    - Each node remembers the IDs of recently closed events, in memory only.
+    - Each node remembers the IDs of recently closed events. It stores those that its audits have closed.
 
 When a node pauses or returns:
     - Audits wait until the node has expired, and then close the events of its clients, who may still be connected.

@@ -29,6 +29,8 @@ log = Logger()
 REALM: Final = "\x1flifecycle"
 """The realm of the queue. No webhook can have it, because its name has a control character."""
 QUEUE: Final = f"{WEBHOOKS}open"
+CLOSED_QUEUE: Final = f"{WEBHOOKS}closed"
+"""The queue of a second table, whose events an audit has closed. Each has its counterpart as ``json``."""
 EVENTS_MAX: Final = 1_000_000
 WRITES_PER_TICK: Final = 5000
 
@@ -58,11 +60,14 @@ class OpenEventTable:
             store unless it is in the table afterwards.
     """
 
-    def __init__(self, hub: Hub, store: OutboxStore, on_loaded: Callable[[OpenEvent], object]) -> None:
+    def __init__(
+        self, hub: Hub, store: OutboxStore, on_loaded: Callable[[OpenEvent], object], queue: str = QUEUE
+    ) -> None:
         self.by_id: dict[str, OpenEvent] = {}
         self.by_subject: dict[Subject, list[OpenEvent]] = {}
         self._hub = hub
         self._store = store
+        self._queue = queue
         self._on_loaded = on_loaded
         self._row_numbers: dict[str, int] = {}
         self._unwritten: list[OpenEvent] = []
@@ -76,7 +81,7 @@ class OpenEventTable:
         """Load the stored events."""
         self._load(after=0)
         if ISharedOutboxStore.providedBy(self._store):
-            self._store.offer_orphans(REALM, QUEUE, self._load_row)
+            self._store.offer_orphans(REALM, self._queue, self._load_row)
 
     def stop(self) -> None:
         """Make the final writes. The outboxes must have made theirs."""
@@ -129,7 +134,7 @@ class OpenEventTable:
         batch = []
         for event in self._unwritten:
             frame = encode_frame(Message(kinds.PUSH, body=msgspec.msgpack.encode(event), codec=kinds.MSGPACK))
-            batch.append(QueuePut(REALM, QUEUE, frame, now_ms, context=event.id))
+            batch.append(QueuePut(REALM, self._queue, frame, now_ms, context=event.id))
         self._unwritten = []
         if batch and not self._is_stopped:
             self._store.put(batch, self._written)
@@ -151,11 +156,11 @@ class OpenEventTable:
     def _delete_rows(self, numbers: list[int]) -> None:
         # A row that remains after a failure causes only a duplicate of its counterpart.
         if numbers:
-            self._store.settle([QueueSettlement(REALM, QUEUE, number, ACKED) for number in numbers], None)
+            self._store.settle([QueueSettlement(REALM, self._queue, number, ACKED) for number in numbers], None)
 
     def _load(self, after: int) -> None:
         if not self._is_stopped:
-            self._store.load(REALM, QUEUE, after, LOAD_MAX, dead=False, done=partial(self._page_loaded, after))
+            self._store.load(REALM, self._queue, after, LOAD_MAX, dead=False, done=partial(self._page_loaded, after))
 
     def _page_loaded(self, after: int, rows: Sequence[QueueItem] | RelayError) -> None:
         if isinstance(rows, RelayError):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
@@ -13,7 +14,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.bridges.lifecycle.replication import APPLY_CHANGES, ChangeBatch, TableReplicator
-from relay.bridges.lifecycle.table import OpenEvent, OpenEventTable
+from relay.bridges.lifecycle.table import CLOSED_QUEUE, OpenEvent, OpenEventTable
 from relay.core.lifecycle_events import MESSAGES_DROPPED, OFFLINE_MESSAGE, LifecycleEvent, with_current_trace
 from relay.core.lifecycle_subjects import SubjectFinder, subject_of
 from relay.errors import NotFound, RelayError
@@ -46,6 +47,8 @@ AUDIT_DELAY_S: Final = 1.5
 """The time until the next audit if a subject may be gone."""
 SUBJECTS_PER_REQUEST: Final = 500
 CLOSED_IDS_MAX: Final = 100_000
+PARTITION_S_MAX: Final = 86_400.0
+"""How long the events that an audit has closed stay in the store."""
 TABLE_WAIT_S: Final = 5.0
 """The longest time for which events wait for the table of a new node."""
 WAITING_EVENTS_MAX: Final = 500_000
@@ -69,6 +72,8 @@ class LifecycleTracker:
         self._finder = finder
         self._webhooks = webhooks
         self._table = OpenEventTable(hub, webhooks.store, self._event_loaded)
+        self._closed_by_audits = OpenEventTable(hub, webhooks.store, self._closed_event_loaded, CLOSED_QUEUE)
+        """The events whose subjects may only be cut off, and must be announced again even after a restart."""
         self._replicator = TableReplicator(hub, self._table, reporting_nodes)
         self._closed_ids: BoundedTable[str, NodeId | None] = BoundedTable(CLOSED_IDS_MAX)
         """For each recently closed event, the node that first reported that, or None if this node closed it."""
@@ -98,12 +103,14 @@ class LifecycleTracker:
             requests.observe_peers(on_ready=self._peer_ready, on_lost=self._peer_lost)
             for process in requests.peers():
                 self._peer_ready(process)
+        self._closed_by_audits.start()
         self._table.start()
         self._hub.wheel.call_later(0, self._tick)
 
     def stop(self) -> None:
         """Stop. The open events are left to the other nodes, or to the next run."""
         self._is_running = False
+        self._closed_by_audits.stop()
         self._table.stop()
 
     def report(self, event: LifecycleEvent) -> None:
@@ -226,6 +233,15 @@ class LifecycleTracker:
             self._has_loaded_events = True
             self._request_audit()
 
+    def _closed_event_loaded(self, closed: OpenEvent) -> None:
+        self._closed_by_audits.add(closed)
+        event = self._table.by_id.get(closed.id)
+        self._record_closed(closed.id, reported_by=None)
+        if event is not None:  # Race with a peer's table, as above.
+            self._replicator.replicate(event.id, event.subject)
+            self._disputed[event.id] = event
+            self._request_audit()
+
     def _apply_changes(self, batch: ChangeBatch) -> None:
         if batch.wants_table:
             self._replicator.send_table(batch.sender)
@@ -278,6 +294,7 @@ class LifecycleTracker:
         if not self._is_running:
             return
         self._hub.wheel.call_later(TICK_S, self._tick)
+        self._closed_by_audits.tick()
         self._table.tick()
         self._replicator.tick()
         self._check_waiting_events()
@@ -287,6 +304,7 @@ class LifecycleTracker:
     async def _audit(self) -> None:
         self._is_auditing = True
         self._next_audit_s = self._hub.clock.seconds() + AUDIT_S
+        self._forget_old_closed_events()
         if self._has_loaded_events and self._replicator.has_keepers:
             self._has_loaded_events = False
             self._replicator.request_audits()
@@ -345,10 +363,7 @@ class LifecycleTracker:
             await deferLater(self._hub.clock, 0)
 
     async def _require_majority(self) -> None:
-        """Raise ``RelayError`` if this node is cut off from its cluster, whose clients would all seem to be gone.
-
-        A node that starts like that often needs another restart, and would then forget what it has to announce again.
-        """
+        """Raise ``RelayError`` if this node is cut off from its cluster, whose clients would all seem to be gone."""
         tables = self._hub.shared_tables
         if tables is not None:
             await tables.synchronize()
@@ -357,9 +372,20 @@ class LifecycleTracker:
         counterpart = _counterpart_of(event.decode(), int(self._hub.unix_time() * 1000))
         if is_confirmed and self._webhooks.has_capacity_for(counterpart):
             self._close(event, counterpart)
+            self._remember_closed(OpenEvent.of(event.id, counterpart))
         else:
             self._absent_at_last_audit.add(event.id)
             self._request_audit()
+
+    def _remember_closed(self, closed: OpenEvent) -> None:
+        if self._hub.remote_nodes is not None and len(self._closed_by_audits.by_id) < CLOSED_IDS_MAX:
+            self._closed_by_audits.add(closed)
+            self._closed_by_audits.store(closed)
+
+    def _forget_old_closed_events(self) -> None:
+        oldest_ms = (self._hub.unix_time() - PARTITION_S_MAX) * 1000
+        for closed in list(takewhile(lambda each: each.decode().at < oldest_ms, self._closed_by_audits.by_id.values())):
+            self._closed_by_audits.remove(closed.id)
 
     async def _reopen_disputed_events(self) -> None:
         """Announce the subjects again that were only cut off by a partition."""

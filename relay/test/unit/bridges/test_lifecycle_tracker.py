@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bridges.brokers.recorders import EventRecorder
 from relay.bridges.brokers.to_broker import RecordExporter
 from relay.bridges.lifecycle import table
-from relay.bridges.lifecycle.tracker import LifecycleTracker
+from relay.bridges.lifecycle.tracker import PARTITION_S_MAX, LifecycleTracker
 from relay.bridges.webhooks import WebhookDispatcher
 from relay.config.bridges import Bridge, Sink
 from relay.core.lifecycle_events import LifecycleEvent
@@ -241,6 +241,38 @@ class CounterpartTests(SynchronousTestCase):
         self.cluster.settle(0.1)
         self.assertEqual(self.names("joined", "left"), ["joined", "left"] * 2)
         self.assertEqual(self.names("occupied", "vacated"), ["occupied", "vacated"] * 2)
+
+    def report_gone_and_restart(self):
+        """Let node 1 report the client of node 2 as gone, and restart it, which ends the partition."""
+        self.start_cluster(2)
+        self.enter(2)
+        self.cluster.partition(2)
+        self.cluster.settle(AUDITS_S)
+        self.assertEqual(self.names("joined", "left"), ["joined", "left"])
+        self.kill(1)
+        self.start_node(1)
+
+    def test_member_joins_again_although_the_node_that_reported_it_gone_has_restarted(self):
+        self.report_gone_and_restart()
+        self.cluster.settle(AUDITS_S)
+        self.assertEqual(self.names("joined", "left"), ["joined", "left", "joined"])
+
+    def test_member_joins_again_if_the_restarted_node_reads_its_store_late(self):
+        load = table.OpenEventTable._load
+        self.patch(
+            table.OpenEventTable, "_load", lambda *args, **kw: self.cluster.clock.callLater(3, load, *args, **kw)
+        )
+        self.report_gone_and_restart()
+        self.cluster.settle(3 + AUDITS_S)
+        self.assertEqual(self.names("joined", "left"), ["joined", "left", "joined"])
+
+    def test_events_that_an_audit_has_closed_leave_the_store_after_a_day(self):
+        self.report_gone_and_restart()
+        self.cluster.cores[1].wall_offset_s = PARTITION_S_MAX + 60
+        self.cluster.settle(AUDITS_S)
+        rows = []
+        self.stores[1].load(table.REALM, table.CLOSED_QUEUE, 0, 10, False, rows.extend)
+        self.assertEqual(rows, [])
 
     def test_member_joins_again_if_a_bystander_is_reached_first(self):
         self.start_cluster(3)
