@@ -104,7 +104,6 @@ NEED_OTHER_SETTINGS = {
     "proxy.routes",
     "tracing",
     "tunnels.quotas",
-    "webhooks.store_before_ack",
 }
 """The live settings for which no invented value is valid, because they name files or depend on other settings."""
 
