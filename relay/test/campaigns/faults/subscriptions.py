@@ -7,13 +7,13 @@ import itertools
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 from relay.client.events import Event
 from relay.test.campaigns.faults.clients import WAIT_S, patiently
 from relay.test.campaigns.faults.workload import SITES, Workload
 from relay.test.campaigns.mqtt_device import Device
 from relay.test.support.polling import until
+from relay.wire.names import is_pattern
 
 
 class PatternSubscriber:
@@ -22,25 +22,26 @@ class PatternSubscriber:
     def __init__(self) -> None:
         self.received: dict[str, list[int]] = defaultdict(list)
         self.gaps: set[str] = set()
-        self._sessions = 0
+        self._is_interrupted = False
         self._recoverable: set[str] = set()
 
     def event_received(self, event: Event) -> None:
         self.received[event.name].append(event.value)
-        if self._sessions == 1:
+        if not self._is_interrupted:
             self._recoverable.add(event.name)
 
     def recovered(self, channel: str, whole: bool) -> None:
         if not whole:
             self.gaps.add(channel)
+            self._is_interrupted |= is_pattern(channel)
 
-    def state_changed(self, changed: Any) -> None:
-        self._sessions += changed.state == "ready"
+    def gap_reported(self, frames: int) -> None:
+        self._is_interrupted = True
 
     def compare(self, published: Mapping[str, list[int]]) -> list[str]:
         """Describe the channels on which it has missed or repeated something without being told."""
-        # A new session recovers only the channels from which the client has received something.
-        promised = published.keys() & self._recoverable if self._sessions > 1 else published.keys()
+        # After a notice, the pattern recovers only the channels from which the client has received something.
+        promised = published.keys() & self._recoverable if self._is_interrupted else published.keys()
         return [
             f"got {self.received[channel]} of {channel} for {published[channel]}, without notice"
             for channel in sorted(promised - self.gaps)
@@ -64,7 +65,7 @@ class Patterns(Workload):
         self._publishers = [await self.connect(site) for site in SITES]
         self._subscribers = [PatternSubscriber() for _ in SITES]
         for site, subscriber in enumerate(self._subscribers):
-            client = await self.connect(site, on_recovered=subscriber.recovered, on_state=subscriber.state_changed)
+            client = await self.connect(site, on_recovered=subscriber.recovered, on_gap=subscriber.gap_reported)
             await patiently(partial(client.subscribe, "fresh.*", subscriber.event_received))
         for device in self._devices:
             self.spawn(device.run())

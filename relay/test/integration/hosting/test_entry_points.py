@@ -53,7 +53,7 @@ TENANT = contextvars.ContextVar("tenant", default="nobody")
 REGION = contextvars.ContextVar("region", default="nowhere")
 
 EXEMPT = {
-    "on_gap": "An in-process session is never resumed, so it has no gaps.",
+    "on_gap": "It is called as on_state is, and needs a fault between nodes.",
     "on_recovered": "It is called as on_state is, and needs a session that the node has ended.",
     "on_notice": "It is called as on_state is.",
     "away": "It is called as left is.",

@@ -79,8 +79,8 @@ async function recovery() {
   await until(() => seen.length === 28 && other.length === 26, () => `${seen} ${other}`);
   assert.deepEqual(seen, Array.from({ length: 28 }, (_, index) => index + 8));
   assert.deepEqual(other, Array.from({ length: 26 }, (_, index) => index + 1));
-  await until(() => recovered.length === 2, () => JSON.stringify(recovered));
-  assert.ok(recovered.every((each) => each.recovered), JSON.stringify(recovered));
+  await until(() => recovered.length === 3, () => JSON.stringify(recovered));
+  assert.deepEqual(recovered.filter((each) => !each.recovered), [{ channel: "mem.b.*", recovered: false }]);
 
   // --- lost frames are fetched from history ---
   const frame = reader._frame.bind(reader);

@@ -59,7 +59,7 @@ const checks = {
     await until("the first event arrives", () => values.length);
     await reset(ann);
     await until("the gap is reported", () => reports.length);
-    assert.deepEqual(reports, [{ channel: "kept.throttled.a", recovered: false }]);
+    assert.deepEqual(reports, ["kept.throttled.*", "kept.throttled.a"].map((channel) => ({ channel, recovered: false })));
   },
 
   async "a job is renewed and acknowledged even at keptMax"(ann, bob) {

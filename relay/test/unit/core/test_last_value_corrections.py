@@ -296,7 +296,16 @@ class OlderWriteTests(SubscriberCase):
         self.assertEqual(self.store.waiting, [])
 
 
-class RestrictedHistoryTests(SynchronousTestCase):
+class HistoryTests(SynchronousTestCase):
+    def test_changed_options_do_not_repeat_the_last_value(self):
+        core = core_with_last_values()
+        ann = core.connect("ann")
+        publish_retained(ann, "mem.a", b"x")
+        ann.send(kinds.SUBSCRIBE, "mem.a", {"retained": True})
+        ann.send(kinds.SUBSCRIBE, "mem.a", {"info": "new"})
+        core.pass_time(1)
+        self.assertEqual(len(ann.receive(kinds.EVENT)), 1)
+
     def test_history_refuses_to_retain_an_event_for_certain_receivers(self):
         fields = {kinds.AUDIENCE: ONLY_BOB}
         message = Message(kinds.PUBLISH, "mem.a", b"x", flags=kinds.RETAINED, fields=fields)
