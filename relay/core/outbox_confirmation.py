@@ -56,6 +56,11 @@ def gather_writes(writes: list[Deferred[None]]) -> Deferred[None]:
     return gatherResults(writes, consumeErrors=True).addCallbacks(lambda _: None, unwrap_first_error)
 
 
+def first_error(results: list[RelayError | None]) -> RelayError | None:
+    """Combine the results of several confirmations."""
+    return next((error for error in results if error is not None), None)
+
+
 def confirm(write: Deferred[None], wheel: TimerWheel) -> Confirmation:
     """Wait up to ``WAIT_S_MAX`` for the write of a message's records."""
     confirmation: Confirmation = Deferred()

@@ -244,6 +244,8 @@ class DialectProtocol:
     """
     busy = False
     """Whether the client has a backlog. If so, shared subscriptions prefer other subscribers."""
+    in_flight_max = 65_535
+    """How many unacknowledged messages the client accepts. A shared subscription's queue gives it no more."""
     own_queue_bytes = 0
     """The size of the messages that the protocol has queued for the client.
 

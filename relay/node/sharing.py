@@ -48,4 +48,6 @@ def share_sessions(core: CoreService, store: SharedSessionStore, find_channels: 
     """Keep persistent sessions and wills in ``store``. The caller starts the result once the store can be used."""
     sessions = ReplicatedSessions(core.hub, core.sessions, ISharedSessions(store), find_channels)
     store.serve(sessions)
+    assert core.router.queues.proxy is not None  # The queues are shared first.
+    core.router.channels.use_shared_store(core.router.queues.proxy)
     return sessions

@@ -7,6 +7,7 @@ distribution                delivering, forwarding and acknowledging a publicati
 shortcuts                   the channel settings with which publications may bypass the general path
 event_filters               per-subscription tag filters, rate limits and conflation
 shared_subscriptions        subscriptions that divide messages among a group
+group_queues, group_feeder  the queues of those with stored members, and their consumers
 subscription_grants         per-subscription tokens and their expiry
 memberships                 subscriptions that apply to all sessions of a user
 histories                   storing publications before delivery

@@ -13,6 +13,7 @@ A session's position in the journal is stored together with its messages, so any
 
     entries     the stored format
     filters     the names and patterns whose publications go through the journal
+    freshness   keeps a node with outdated filters from acknowledging publications
     publisher   appends publications, and delivers their live copies
     reader      delivers one realm's entries to this node's sessions
     feed        the interface of a store that selects a node's entries, for ``selective_reader``

@@ -6,11 +6,14 @@ that its sessions need. The lowest-numbered node deletes those that no node has 
 Beyond 5,000 distinct filters in all realms together, new ones are widened, as to ``devices.*.commands``, so the journal
 gets more topics than it needs. Beyond 10,000, they are widened to all of their realm's topics. A filter stops counting
 about two minutes after its last subscription has ended.
+
+The table also has a row for each shared subscription with a queue (``relay.core.channels.group_queues``).
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -18,13 +21,16 @@ import msgspec
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
+from relay.core.journal.freshness import FilterFreshness
 from relay.errors import RelayError
 from relay.util.log_throttle import LogThrottle
-from relay.wire.names import PatternTable
+from relay.wire.names import GROUP_PREFIX, PatternTable, group_parts
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.internode.interfaces import PeerRequests
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
 
 log = Logger()
 
@@ -49,10 +55,17 @@ class JournalFilters:
 
     Attributes:
         by_realm: The filters of each realm that has any.
+        groups_by_realm: The names of the groups, by their patterns.
+        on_group_changed: Called with the realm and the name of a group whose row was added or deleted.
+        on_group_unneeded: Awaited before and after the sweep deletes a group's row. It may raise ``RelayError``.
     """
 
     def __init__(self, hub: Hub) -> None:
         self.by_realm: dict[str, PatternTable[str]] = {}
+        self.groups_by_realm: dict[str, PatternTable[str]] = {}
+        self.on_group_changed: list[Callable[[str, str], object]] = []
+        self.on_group_unneeded: list[Callable[[str, str], Awaitable[None]]] = []
+        self.freshness = FilterFreshness(hub)
         self._hub = hub
         self._rows: set[Filter] = set()
         self._session_counts: Counter[Filter] = Counter()
@@ -65,7 +78,8 @@ class JournalFilters:
         self._log_throttle = LogThrottle(hub.clock, period_s=60.0)
 
     def serve(self, requests: PeerRequests) -> None:
-        """Answer the sweeps of other processes."""
+        """Answer the requests of other processes."""
+        self.freshness.serve(requests)
         requests.register(FIND_NEEDED, list[Filter], lambda rows: [row for row in rows if row in self._needed_rows])
 
     def matches(self, realm: str, channel: str) -> bool:
@@ -80,20 +94,41 @@ class JournalFilters:
         elif before is not None:
             self._remove_row(_decode_row(before))
 
+    def has_row(self, row: Filter) -> bool:
+        """Return whether the table has exactly this row."""
+        return row in self._rows
+
+    def _place_of(self, name: str) -> tuple[dict[str, PatternTable[str]], str]:
+        """Return the index that a row belongs in, and its pattern there."""
+        if name.startswith(GROUP_PREFIX):
+            return self.groups_by_realm, group_parts(name)[1]
+        return self.by_realm, name
+
+    def _notify(self, row: Filter) -> None:
+        if _is_group(row):
+            for callback in self.on_group_changed:
+                callback(*row)
+
     def _add_row(self, row: Filter) -> None:
-        realm, pattern = row
+        realm, name = row
         self._rows.add(row)
-        self.by_realm.setdefault(realm, PatternTable()).add(pattern, pattern)
+        self.freshness.row_added(row)
+        index, pattern = self._place_of(name)
+        index.setdefault(realm, PatternTable()).add(pattern, name)
+        self._notify(row)
         self._schedule_sweep()
 
     def _remove_row(self, row: Filter) -> None:
         if row not in self._rows:
             return
-        realm, pattern = row
+        realm, name = row
         self._rows.remove(row)
-        self.by_realm[realm].remove(pattern, pattern)
-        if not len(self.by_realm[realm]):
-            del self.by_realm[realm]
+        self.freshness.row_removed(row)
+        index, pattern = self._place_of(name)
+        index[realm].remove(pattern, name)
+        if not len(index[realm]):
+            del index[realm]
+        self._notify(row)
 
         # A session may have subscribed during the sweep, or Redis may have lost the row.
         self._unregistered.update(self._needed_rows.pop(row, ()))
@@ -123,6 +158,17 @@ class JournalFilters:
     def is_registered(self, needed: Filter) -> bool:
         """Return whether the table has a row for a filter that was acquired."""
         return needed not in self._unregistered
+
+    def is_in_effect(self, needed: Filter) -> bool:
+        """Return whether a filter is registered, and all processes that acknowledge publications know that."""
+        rows = [row for row in _covering_rows(needed) if needed in self._needed_rows.get(row, ())]
+        return self.is_registered(needed) and all(map(self.freshness.is_known_everywhere, rows))
+
+    def check_publication(self, session: Session, request: Message) -> None:
+        """Raise ``Unavailable`` if a stored session could miss a publication. See ``FilterFreshness.is_in_doubt``."""
+        realm = session.realm.name
+        has_filters = realm in self.by_realm or realm in self.groups_by_realm
+        self.freshness.check_publication(session, request, has_filters=has_filters)
 
     def _use_existing_row(self, needed: Filter) -> bool:
         for row in _covering_rows(needed):
@@ -182,13 +228,20 @@ class JournalFilters:
             unneeded = await self._find_unneeded_rows()
             self._unneeded_at_last_sweep = unneeded - previous
             for row in unneeded & previous:
+                await self._empty_queue(row)  # This comes first, because only the row leads to the queue.
                 if not await self._write_row(row, None):
                     break
+                await self._empty_queue(row)
         except RelayError as error:
             log.info("unneeded filters of persistent sessions will be deleted later: {error}", error=str(error))
         finally:
             self._is_sweep_scheduled = False
             self._schedule_sweep()
+
+    async def _empty_queue(self, row: Filter) -> None:
+        if _is_group(row) and row not in self._needed_rows:
+            for callback in self.on_group_unneeded:
+                await callback(*row)
 
     async def _find_unneeded_rows(self) -> set[Filter]:
         """Return the rows that no process needs, or none if another process does the sweeps. Raises ``RelayError``."""
@@ -207,11 +260,17 @@ class JournalFilters:
         return unneeded
 
 
+def _is_group(row: Filter) -> bool:
+    return row[1].startswith(GROUP_PREFIX)
+
+
 def _covering_rows(needed: Filter) -> list[Filter]:
     """Return a filter and its wider forms, such as ``devices.17.commands``, ``devices.*.commands`` and ``**``.
 
     A fleet in which each device has its own topic would otherwise fill the key-value store.
     """
+    if _is_group(needed):
+        return [needed]
     realm, pattern = needed
     segments = pattern.split(".")
     if len(segments) > 2:

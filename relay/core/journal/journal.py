@@ -14,6 +14,7 @@ from relay.core.journal.cursor import JournalCursor
 from relay.core.journal.entries import EntryId, journal_channel
 from relay.core.journal.feed import OpenFeed
 from relay.core.journal.filters import JournalFilters
+from relay.core.journal.freshness import ROW_AGE_S
 from relay.core.journal.reader import JournalReader
 from relay.core.journal.selective_reader import SelectiveReader
 from relay.interfaces.records import Publication
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.stored.persistence import PersistentSession
     from relay.wire.message import Message
 
-SUBSCRIBE_WAIT_S: Final = 10.0
+SUBSCRIBE_WAIT_S: Final = 10.0 + ROW_AGE_S
 """The longest time for which the reply to a subscription waits for the journal."""
 
 
@@ -136,7 +137,8 @@ class SessionJournal:
     def _wait_for_start(
         self, stored: PersistentSession, name: str, deadline_s: float, callback: Callable[[], object]
     ) -> None:
-        if stored.cursor is None or not stored.cursor.is_starting(name):
+        is_starting = stored.cursor is not None and stored.cursor.is_starting(name)
+        if not is_starting and self.filters.is_in_effect((stored.session.realm.name, name)):
             callback()
         elif self._hub.clock.seconds() < deadline_s:
             self._hub.wheel.call_later(0, partial(self._wait_for_start, stored, name, deadline_s, callback))

@@ -56,6 +56,8 @@ log = Logger()
 
 INBOX: Final = "$inbox"
 """The name by which clients and queue rules refer to a user's inbox."""
+GROUPS: Final = "$share."
+"""The name prefix of the queues of shared subscriptions (``relay.core.channels.group_queues``)."""
 WEBHOOKS: Final = "$webhook."
 """The name prefix of webhook queues.
 

@@ -13,10 +13,11 @@ from twisted.internet.defer import Deferred
 from relay import errors
 from relay.core.authorization import authorize
 from relay.core.queues.cluster.claims import claim, read_claimed
+from relay.core.queues.cluster.remote_session import StandInSession
 from relay.core.queues.consumers import SessionConsumer
 from relay.core.queues.enqueue import inbox_of
 from relay.core.queues.lost_jobs import is_lost
-from relay.core.queues.registry import INBOX
+from relay.core.queues.registry import GROUPS, INBOX
 from relay.core.queues.tracking.messages import private_reason, public_reason
 from relay.core.queues.tracking.reports import report_progress
 from relay.core.queues.window import LEASED, READY, RETRYING, WindowEntry
@@ -223,9 +224,11 @@ class QueueSessions:
             if not session.user:
                 raise errors.Denied("this session has no inbox: it has no user")
             return inbox_of(session.user)
+        if name.startswith(GROUPS) and isinstance(session, StandInSession):
+            return name
         names.check_name(name)
-        # Operators, who act through an InternalSession, may manage any user's inbox.
-        if not (action == "manage" and name.startswith(INBOXES) and isinstance(session, InternalSession)):
+        # Operators, who act through an InternalSession, may manage any user's inbox, and the queues of groups.
+        if not (action == "manage" and name.startswith((INBOXES, GROUPS)) and isinstance(session, InternalSession)):
             names.refuse_own(name)
         authorize(session, action, "queue", name)
         return name

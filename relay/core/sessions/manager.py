@@ -225,7 +225,8 @@ class SessionManager:
         if same_device is not None:
             if self._hub.config.auth.duplicate_device == "refuse" and same_device.peer is not None:
                 raise errors.Conflict(f"device {device} of {user} is connected already")
-            self.close(same_device, kinds.REPLACED, "the same device connected again")
+            with self.wills.displacing(same_device):
+                self.close(same_device, kinds.REPLACED, "the same device connected again")
         elif user and session_count >= sessions_max:
             stored = describe_stored_sessions(realm.users.get(user, ()), remote_sessions)
             raise errors.LimitExceeded(
@@ -357,7 +358,8 @@ class SessionManager:
     def resume(self, session: Session, connection: Connection, hello: Hello) -> None:
         """Resume ``session`` on a new connection: send the welcome, then the frames that the client missed."""
         self.note_successor(session, hello.instance)
-        self.release_connection(session)
+        with self.wills.displacing(session):
+            self.release_connection(session)
         self.wills.cancel_waiting(session)
         if session.is_offline and not _is_observer(session):
             self._router.presence.unhide(session)

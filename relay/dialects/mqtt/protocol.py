@@ -441,6 +441,10 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
         return self._session_state.window.backlog_bytes > 0
 
     @property
+    def in_flight_max(self) -> int:  # type: ignore[override]  # a plain attribute in the base class
+        return self._session_state.window.in_flight_max
+
+    @property
     def own_queue_bytes(self) -> int:  # type: ignore[override]  # a plain attribute in the base class
         return self._session_state.window.backlog_bytes
 

@@ -264,6 +264,8 @@ class SubscribeHandler:
             if ack.undecided[index] and not is_unavailable:
                 return False
             ack.codes[index] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
+        elif reply.get(kinds.LEVEL) is not None:
+            ack.codes[index] = min(ack.codes[index], reply.get(kinds.LEVEL))
         del ack.undecided[index]
         return True
 

@@ -23,7 +23,7 @@ Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 
 
 class Device:
-    """Publishes numbers, or subscribes to ``filter_`` with QoS 2. It is connected while ``run`` is running.
+    """Publishes numbers, or subscribes to ``filter_`` with ``qos``. It is connected while ``run`` is running.
 
     Args:
         more_filters: The QoS for each further filter of a subscriber.
@@ -42,6 +42,7 @@ class Device:
         filter_: str = "",
         *,
         clean: bool = False,
+        qos: int = 2,
         more_filters: Mapping[str, int] | None = None,
         **login: Any,
     ) -> None:
@@ -50,12 +51,12 @@ class Device:
         self.acknowledged: list[int] = []
         self.out: dict[int, bytes] = {}
         self.sessions_lost = 0
+        self.connection_count = 0
         self._dial = dial
         self._connect = connect(name, V3, clean=clean, **login)
-        filters = {filter_: 2, **(more_filters or {})} if filter_ else {}
+        filters = {filter_: qos, **(more_filters or {})} if filter_ else {}
         self._subscriptions = {SUBSCRIBE_ID - index: entry for index, entry in enumerate(filters.items())}
         self._unconfirmed = dict(self._subscriptions)
-        self._has_session = False
         self._numbers: dict[int, int] = {}
         self._unreleased: set[int] = set()
         self._room = asyncio.Event()
@@ -106,11 +107,11 @@ class Device:
         if code == SERVER_UNAVAILABLE:
             return
         assert code == 0, f"{self.name} was rejected with code {code}"
-        if self._has_session and not present:
+        if self.connection_count and not present:
             self.sessions_lost += 1
             self._unconfirmed = dict(self._subscriptions)
             self._unreleased.clear()
-        self._has_session = True
+        self.connection_count += 1
         for id_, (topic_filter, qos) in self._unconfirmed.items():
             writer.write(subscribe(id_, topic_filter, options=qos))
         writer.write(b"".join(self.out.values()))
@@ -147,5 +148,6 @@ class Device:
             self._unreleased.discard(id_)
             self._write(ack(PUBCOMP, id_))
         elif first == SUBACK:
-            _, qos = self._unconfirmed.pop(id_)
-            assert packet[2] == qos, f"the subscription of {self.name} was answered with {packet[2]}"
+            topic_filter, qos = self._unconfirmed.pop(id_)
+            is_lowered = topic_filter.startswith("$share/") and packet[2] == 1  # A shared store grants no more.
+            assert packet[2] == qos or is_lowered, f"the subscription of {self.name} was answered with {packet[2]}"

@@ -29,6 +29,7 @@ from relay.test.campaigns.faults.presence import BackEnd, compare_facts
 from relay.test.campaigns.faults.producers import Load
 from relay.test.campaigns.faults.raft_cluster import RaftCluster
 from relay.test.campaigns.faults.raft_logs import GROUP, log_differences
+from relay.test.campaigns.faults.receiver_ledger import Receiver, Sent, check_receivers
 from relay.test.campaigns.faults.retained import compare_values
 from relay.test.campaigns.faults.session_faults import revocation_problems
 from relay.test.campaigns.faults.settings import JOB_LEASE_S
@@ -273,18 +274,18 @@ class MqttLedgerTests(SynchronousTestCase):
             self.assertEqual(MqttLedger().check_signals("ann", deliveries), expected)
 
     def test_violations_of_a_shared_subscription_are_detected(self):
-        for received, may_miss, expected in (
-            ([3, 2, 1, 2], False, set()),
-            ([1, 2], False, {"lost"}),
-            ([1, 2], True, {"shared_missed"}),
-            ([1, 2, 3, 3], True, {"doubled"}),
-            ([1, 2, 3, 4], True, {"unstored"}),
+        for received, qos, expected in (
+            ([3, 2, 1, 2], 2, set()),
+            ([1, 2], 1, {"lost"}),
+            ([1, 2, 3, 3], 2, {"doubled"}),
+            ([1, 2, 3, 3], 1, set()),
+            ([1, 2, 3, 4], 1, {"unstored"}),
         ):
             ledger = MqttLedger()
             ledger.check([], [1, 2, 3], {})
-            problems = ledger.check_group([1, 2, 3], received, may_miss=may_miss)
+            problems = ledger.check_group([1, 2, 3], [(number, qos) for number in received])
             self.assertEqual(set(+ledger.counts) - {"shared"}, expected, received)
-            self.assertEqual(len(problems), len(expected - {"shared_missed"}), received)
+            self.assertEqual(len(problems), len(expected), received)
 
     def test_duplicate_in_a_later_round_is_detected(self):
         ledger = MqttLedger()
@@ -556,3 +557,19 @@ class WillCheckTests(SynchronousTestCase):
     def test_only_a_public_testament_may_be_in_the_history(self):
         self.assertEqual(check_testaments([b'"public"']), [])
         self.assertEqual(len(check_testaments([b'"private"', b'"public"'])), 1)
+
+
+class ReceiverLedgerTests(SynchronousTestCase):
+    def test_only_a_later_notice_to_a_live_subscriber_covers_a_loss(self):
+        acknowledged = {1: Sent("plain", sent_s=10)}
+        for settings, is_silent in (
+            ({}, True),
+            ({"got": {1}}, False),
+            ({"told_s": 11}, False),
+            ({"told_s": 9}, True),
+            ({"told_s": 11, "is_promised": True}, True),
+            ({"since_s": 11}, False),
+            ({"streams": ("other",)}, False),
+        ):
+            receiver = Receiver("ann", **{"streams": ("plain",), "is_promised": False, "since_s": 0, **settings})
+            self.assertEqual(bool(check_receivers([receiver], acknowledged)), is_silent, settings)

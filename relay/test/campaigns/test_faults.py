@@ -29,6 +29,7 @@ class SampleTests(SynchronousTestCase):
         self.assertGreater(figures["mqtt"]["acknowledged"], 0)
         self.assertGreater(figures["mqtt"]["shared"], 0)
         self.assertGreater(figures["mqtt"]["qos_0"], 0)
+        self.assertGreater(figures["receivers"]["covered"], 0, "no live subscriber has missed anything")
         self.assertGreater(figures["absent_members"]["inherited"], 0)
         self.assertGreater(figures["memory_topics"]["acknowledged"], 0)
         self.assertGreater(figures["roaming_sessions"]["subscriptions"], 0)

@@ -1,4 +1,4 @@
-"""The session that stands in, on a queue's leader, for a client of any node."""
+"""The sessions that stand in for a client in the code of the queues."""
 
 from __future__ import annotations
 
@@ -34,8 +34,20 @@ CONNECTED: Final = BasePeer("", "", BINARY_MESSAGE, encode_frame, _UNUSED_OUTBOX
 """A placeholder for a connection on another node. Nothing is sent to it."""
 
 
-class RemoteSessionProxy(Session):
-    """Represents a session for the queue code. It is in none of this node's tables of sessions.
+class StandInSession(Session):
+    """Acts for a client whose permissions have been checked elsewhere. It is in none of the tables of sessions."""
+
+    __slots__ = ()
+
+    def __init__(self, hub: Hub, id_: str, realm: str, user: str) -> None:
+        identity = Identity(user, realm, _ALL_PERMISSIONS, "")
+        super().__init__(hub, id_, identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)
+        self.filters = _ALL_FILTERS
+        self.peer = CONNECTED
+
+
+class RemoteSessionProxy(StandInSession):
+    """Represents a session of any node on a queue's leader.
 
     Args:
         sender: The session, or None for a request from an operator or a handler.
@@ -47,14 +59,11 @@ class RemoteSessionProxy(Session):
     __slots__ = ("end_timer", "node", "nodes")
 
     def __init__(self, hub: Hub, nodes: IQueueRouting, node: NodeId, realm: str, sender: Sender | None) -> None:
-        identity = Identity("" if sender is None else sender.user, realm, _ALL_PERMISSIONS, "")
-        id_ = "" if sender is None else sender.session
-        super().__init__(hub, id_, identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)
+        user = "" if sender is None else sender.user
+        super().__init__(hub, "" if sender is None else sender.session, realm, user)
         self.nodes = nodes
         self.node = node
         self.is_in_process = True
-        self.filters = _ALL_FILTERS
-        self.peer = CONNECTED
         self.end_timer: TimerEntry | None = None
 
     def update_labels(self, user: str, plugin_name: str) -> None:

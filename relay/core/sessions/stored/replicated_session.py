@@ -63,10 +63,12 @@ class ReplicatedPersistentSession(PersistentSession):
         self.is_incomplete = INCOMPLETE_PART in parts
         self.generation = int(parts.get(_GENERATION_PART, 0))
         self._owner.journal.update_cursor(self.session, parts)
+        self._owner.groups.require_queues(self.session)
 
     def _dump_parts(self) -> Mapping[str, bytes]:
         if self._has_core_changes:
             self._owner.journal.update_cursor(self.session, parts={})
+            self._owner.groups.require_queues(self.session)
 
         if isinstance(self.session.migration, OwedEvents):
             parts = self.session.migration.dump()

@@ -303,17 +303,38 @@ class ReplicatedSessions:
             stored.mark_changed()
             self._hub.wheel.call_later(RETRY_S, stored.mark_changed)  # The other copy may not be stored yet.
 
-    def check_owners(self, sessions: Iterable[Session]) -> Deferred[None]:
-        """Write ``sessions``, and fire once the store has answered with ``lost`` for those that are no longer here."""
+    async def check_owners(self, sessions: Collection[Session]) -> bool:
+        """Write ``sessions``, so that the store answers with ``lost`` for those that are no longer here.
+
+        Returns:
+            Whether the store could be reached.
+        """
         batch = []
+        stored_sessions = [session.persistent for session in sessions if session.persistent is not None]
+        for stored in stored_sessions:
+            stored.mark_changed()
         for session in sessions:
-            if session.persistent is not None:
-                session.persistent.mark_changed()
-            elif session in self._wills:
+            if session.persistent is None and session in self._wills:
                 number, _ = self._wills[session]
                 batch.append(SessionChange(number))
-        self._store.change(batch, lambda error: None)  # It changes nothing, so there is nothing to retry.
-        return self.when_stored()
+
+        results: list[RelayError | None] = []
+        self._store.change(batch, results.append)
+        await self.when_stored()
+        if any(isinstance(result, Unavailable) for result in results):
+            return False
+        if stored_sessions and self._is_cluster_unreachable:
+            return False
+        return len(batch) + len(stored_sessions) == len(sessions) or await self._is_store_reachable()
+
+    async def _is_store_reachable(self) -> bool:
+        """Ask the store something else, for the sessions that have no record to write."""
+        if self._hub.shared_tables is not None:
+            try:
+                await self._hub.shared_tables.synchronize()
+            except RelayError:
+                return False
+        return True
 
     def start_replacing_copy(self, stored: ReplicatedPersistentSession) -> None:
         """Prepare the first write of a session that has migrated here. The store may answer it with ``lost``."""

@@ -41,7 +41,7 @@ class Birth(NamedTuple):
 
 
 class RestoredWill(NamedTuple):
-    """Describes a will that was restored ``age_s`` seconds ago, or has been held for that long after a pause.
+    """Describes a will that was restored ``age_s`` seconds ago, or has been held for that long.
 
     Attributes:
         session_id: The will's session, whose own birth does not outdate it.

@@ -1,10 +1,10 @@
 """Last wills: messages published on a client's behalf when its connection is lost. WAMP calls them testaments.
 
 When a connection is lost, each of its wills gets a state. It waits for its delay, if it has one, and is then due. A due
-will is published, unless it has become outdated during a crash or a pause of its node. ``_is_still_due`` decides that.
+will is published, unless it has become outdated, as during a crash or a partition. ``_is_still_due`` decides that.
 
     connection lost ─▶ WAITING ─▶ DUE ─▶ published
-                                  ▲ │ this process has just been paused
+                                  ▲ │ the nodes share a store
                                   │ ▼
                                   HELD
 
@@ -26,20 +26,20 @@ In relay's protocol, a client sets its will with a ``will`` frame. The will is r
 client disconnects with a goodbye frame, or when the client clears it. Without ``delay_ms``, it is published when the
 session ends. For other protocols, the adapter supplies the wills through ``will_messages``.
 
-In a cluster or with the Redis store, the hold follows a pause of about two seconds or more. It normally takes a second,
-and up to about ten if other nodes do not answer. A birth message under a new client ID also discards a restored or held
-will. If it came before the will was restored, its client must still be connected.
+With a shared store, a node never publishes a will on its own authority: another node may have adopted it, and the
+client may be back there. So a will is held until the store confirms that this node still has its session. Only a login
+in this process releases the will that it displaces at once, which keeps it ahead of the new connection's messages.
 
-No check is made after a partition without a pause, after a pause without a shared store, for a client without a device,
-or for an old connection that times out after its program has taken a new client ID. Nothing orders a birth message and
-a will that another node is publishing.
+A birth message under a new client ID also discards a restored or held will. If it came before the will was restored,
+its client must still be connected. Nothing orders a birth message and a will that another node is publishing.
 """
 
 from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -53,7 +53,7 @@ from relay.core.sessions.wills.births import Births
 from relay.core.sessions.wills.confirmations import WillConfirmations
 from relay.dialects.base import BirthReporter, DialectProtocol
 from relay.hosting.contexts import MessageContext
-from relay.util.coroutines import start_coroutine
+from relay.util.coroutines import defer_outcome, start_coroutine
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -79,10 +79,8 @@ Unix seconds instead.
 DELAY_S_MAX: Final = 366 * 24 * 3600
 """A will with a longer delay needs no timer, because its session will end first and publish it."""
 POLL_S: Final = 0.25
-POLLS_MAX: Final = 16
-"""How often a failed poll of the links is repeated. It is not a deadline, because a second pause would use that up."""
-STORE_S_MAX: Final = 3.0
-"""Limits a held will's wait for the store."""
+PENDING_MAX: Final = 200_000
+"""Beyond this many sessions with pending wills, a node that is cut off leaves further ones to the other nodes."""
 
 
 class WillState(enum.Enum):
@@ -93,7 +91,7 @@ class WillState(enum.Enum):
     DUE = enum.auto()
     """It is about to be held or published, or has been published."""
     HELD = enum.auto()
-    """It fell due just after a pause of this process, which is finding out whether it is outdated."""
+    """It is due, and this process is finding out whether it is outdated."""
     DISCARDED = enum.auto()
     """This process will not publish it."""
 
@@ -151,8 +149,9 @@ class Wills:
         """What each client has set with a ``will`` frame. Each loss of its connection makes a ``Will`` of it."""
         self._pending: dict[Session, list[Will]] = {}
         """The wills in ``PENDING_STATES``, in the order in which they entered their state."""
-        self._waiting_for_links: dict[Will, Deferred[None]] = {}
+        self._waiting_for_store: dict[Will, Deferred[None]] = {}
         """The wills that the next question to the store will cover."""
+        self._displaced: Session | None = None
         self._placeholders: set[Session] = set()
         self.changed = changed
         self.confirmations = WillConfirmations(hub)
@@ -241,6 +240,15 @@ class Wills:
         if isinstance(adapter, BirthReporter):
             for _, will in adapter.will_messages():
                 adapter.watch_birth(self.births.recorder_for(session, will))
+
+    @contextmanager
+    def displacing(self, session: Session) -> Iterator[None]:
+        """Publish at once the wills that fall due in this block, in which a new login replaces ``session``'s."""
+        self._displaced = session
+        try:
+            yield
+        finally:
+            self._displaced = None
 
     def on_connection_lost(self, session: Session, peer: IPeer) -> None:
         """Publish or schedule the session's wills, because its connection was lost or replaced."""
@@ -364,8 +372,7 @@ class Wills:
     async def _is_still_due(self, will: Will) -> bool:
         """Decide whether to publish a will that is due, or whose delay has just expired.
 
-        Each wait is bounded, and a will is published if there is no answer. Any event in the table above can change
-        the will's state during a wait.
+        Any event in the table above can change the will's state during a wait.
         """
         session = will.session
 
@@ -377,14 +384,17 @@ class Wills:
             self._set_state(will, WillState.DUE)
             self._mark_changed(session)
 
-        # 2. A process that wakes from a pause finds its connections closed before it learns what has happened since.
+        # 2. A process that is cut off, or wakes from a pause, loses connections before it learns what has happened.
         if not self._must_hold(session):
             return True
+        if len(self._pending) >= PENDING_MAX:
+            self._hub.losses.report_for(session, "undeliverable", will.message.name)
+            return False
         self._set_state(will, WillState.HELD)
         held_at_s = self._hub.clock.seconds()
 
         # 3. If another node has taken over the session, the store's answer leads to ``discard_held``.
-        await self._wait_for_links_and_store(will)
+        await self._wait_for_store(will)
 
         # 4. The client may be connected again, or its program may have started again.
         is_outdated = await self.births.is_outdated(session, will.message, held_at_s, session.device)
@@ -412,39 +422,35 @@ class Wills:
         return gatherResults(checks, consumeErrors=True)
 
     def _must_hold(self, session: Session) -> bool:
-        """Return whether to hold a will that is due now. That needs a device, and a store that the nodes share."""
-        if not session.device or self._find_replicated() is None:
-            return False
-        return bool(self._waiting_for_links) or self.has_held(session) or self._was_paused()
+        """Return whether to hold a will that is due now."""
+        is_displaced = session is self._displaced and not self.has_held(session)
+        return self._find_replicated() is not None and not is_displaced
 
-    def _was_paused(self) -> bool:
-        return self._hub.remote_nodes is not None and self._hub.remote_nodes.was_paused()
-
-    def _wait_for_links_and_store(self, will: Will) -> Deferred[None]:
+    def _wait_for_store(self, will: Will) -> Deferred[None]:
         """Fire once the store has been asked who owns a held will's session. Many wills share one question."""
-        if not self._waiting_for_links:
-            start_coroutine(self._ask_store_when_linked()).addErrback(
+        if not self._waiting_for_store:
+            start_coroutine(self._ask_store()).addErrback(
                 lambda failure: log.failure("checking the held wills failed", failure)
             )
-        self._waiting_for_links[will] = Deferred()
-        return self._waiting_for_links[will]
+        self._waiting_for_store[will] = Deferred()
+        return self._waiting_for_store[will]
 
-    async def _ask_store_when_linked(self) -> None:
-        hub = self._hub
-        for _ in range(1 + POLLS_MAX):
-            await hub.wheel.sleep(POLL_S)
-            is_linked = hub.reachability is None or not hub.reachability.count_unreachable()
-            if is_linked and not self._was_paused():
-                break
-
-        waiters = self._waiting_for_links
-        self._waiting_for_links = {}
+    async def _ask_store(self) -> None:
+        """Ask until the store answers. A will that falls due meanwhile joins the next question, and keeps its turn."""
         replicated = self._find_replicated()
         assert replicated is not None
-        checked = replicated.check_owners({will.session: None for will in waiters if self.has_held(will.session)})
-        await checked.addTimeout(STORE_S_MAX, hub.clock, onTimeoutCancel=lambda failure, timeout_s: None)
-        for waiter in waiters.values():
-            waiter.callback(None)
+        await defer_outcome(self._hub.flusher.at_turn_end)
+        while True:
+            wills = list(self._waiting_for_store)
+            if not await replicated.check_owners({will.session: None for will in wills if self.has_held(will.session)}):
+                await self._hub.wheel.sleep(POLL_S)
+                continue
+            waiters = [self._waiting_for_store.pop(will) for will in wills]
+            is_last = not self._waiting_for_store  # A will that the waiters cause then starts another coroutine.
+            for waiter in waiters:
+                waiter.callback(None)
+            if is_last:
+                return
 
     async def _run_hooks_and_publish(self, session: Session, message: Message) -> None:
         """Publish a will as if its client had sent it.

@@ -156,6 +156,8 @@ class Campaign:
             names.remove("wills")
         if not has_plugin(self.options.nodes_python, absent_members.__name__):  # Earlier versions fail both.
             names = [name for name in names if name not in ("absent_members", "memory_topics")]
+        if not has_plugin(self.options.nodes_python, "relay.core.losses"):  # Earlier versions lose messages in silence.
+            names = [name for name in names if name != "receivers"]
         needs = {need for name in self.options.how for need in FAULTS[name].needs.split()}
         if "rollout" in needs and "node" in deployment.parts and not self._why_missing("rollout"):
             names.append("rollouts")
@@ -166,7 +168,7 @@ class Campaign:
             names = [*names, "matches"] if has_other_faults else ["matches"]
         if "poison-job" in self.options.how and "node" in deployment.parts and not self._why_missing("poison"):
             names.append("poison")
-        self.workloads = {name: WORKLOADS[name](deployment) for name in names}
+        self.workloads = {name: WORKLOADS[name](deployment) for name in names if name in self.options.only}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()
         await deployment.healthy()
@@ -179,6 +181,7 @@ class Campaign:
         await self._for_all(lambda workload: workload.begin(tag))
         deployment.epochs_may_change = False
         deployment.clocks_may_be_wrong = False
+        deployment.is_calm = False
         scene = Scene(deployment, self.workloads, self.dice, await deployment.leader())
         await scene.before()
         try:

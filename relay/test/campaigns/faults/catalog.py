@@ -49,6 +49,7 @@ from relay.test.campaigns.faults.raft_cluster import (
     RaftCluster,
     SmallLog,
 )
+from relay.test.campaigns.faults.receivers import Receivers
 from relay.test.campaigns.faults.redis_deployments import RedisCluster, RedisHistories, Sentinel, SingleRedis
 from relay.test.campaigns.faults.retained import RetainedValues
 from relay.test.campaigns.faults.retries import Retries
@@ -84,6 +85,7 @@ WORKLOADS: Final = {
     "key_groups": KeyGroups,
     "messages": Messages,
     "mqtt": MqttDevices,
+    "receivers": Receivers,
     "absent_members": AbsentMembers,
     "memory_topics": MemoryTopics,
     "roaming_sessions": RoamingSessions,
@@ -139,6 +141,7 @@ def _of_both(name: str, run: Callable[..., Awaitable[None]], target: str, needs:
 
 
 _FAULTS: Final = (
+    Fault("none", process_faults.do_nothing),
     *_of_both("kill", process_faults.kill, "node"),
     *_of_both("stop", process_faults.pause, "node"),
     *_of_both("term", process_faults.terminate, "node"),

@@ -28,7 +28,7 @@ from functools import partial
 from typing import Any
 
 from relay.test.campaigns.faults.campaign import Campaign
-from relay.test.campaigns.faults.catalog import COMMON_FAULTS, DEPLOYMENTS, FAULTS
+from relay.test.campaigns.faults.catalog import COMMON_FAULTS, DEPLOYMENTS, FAULTS, WORKLOADS
 from relay.test.campaigns.faults.clients import WAIT_S
 from relay.test.campaigns.faults.report import format_table, print_details
 
@@ -69,6 +69,7 @@ def add_load_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that every ``Campaign`` needs."""
     add = parser.add_argument
     add("--seed", type=int, default=1)
+    add("--only", type=partial(_parse_names, WORKLOADS), default="all", help="workloads; most faults need keys")
     add("--seconds", type=float, default=0.0, help="begin no round after so many")
     add("--hold", type=float, default=1.0, help="seconds that faults last at most after the next write")
     add("--patience", type=float, default=WAIT_S, help="seconds within which beliefs must converge after a repair")

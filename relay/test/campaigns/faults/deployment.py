@@ -41,6 +41,7 @@ class Deployment:
         error_words: What no node may log.
         epochs_may_change: Whether this round's fault is one after which durable histories get new epochs.
         clocks_may_be_wrong: Whether this round's fault sets a node's clock.
+        is_calm: Whether this round has no fault.
     """
 
     parts: ClassVar[set[str]]
@@ -49,6 +50,7 @@ class Deployment:
         "key_groups",
         "messages",
         "mqtt",
+        "receivers",
         "retries",
         "schedules",
         "locks",
@@ -76,6 +78,7 @@ class Deployment:
         self.workload_settings: list[dict[str, Any]] = []
         self.epochs_may_change = False
         self.clocks_may_be_wrong = False
+        self.is_calm = False
         self._services: dict[int, Callable[..., Awaitable[None]]] = {}
         self._listeners: list[asyncio.Server] = []
 

@@ -97,18 +97,19 @@ class MqttLedger:
                 yield number
             latest[stream] = number
 
-    def check_group(self, history: Sequence[int], numbers: Sequence[int], *, may_miss: bool) -> list[str]:
-        """Return the problems in what all members of the shared subscription have received. Call ``check`` first."""
+    def check_group(self, history: Sequence[int], deliveries: Sequence[tuple[int, int]]) -> list[str]:
+        """Return the problems in what all members of the shared subscription have received. Call ``check`` first.
+
+        Each delivery is a number and its QoS, which a shared store lowers to 1.
+        """
+        numbers = [number for number, _ in deliveries]
         delivered = self._delivered.setdefault(GROUP, Counter())
         delivered.update(numbers)
         self.counts["shared"] += len(numbers)
-        problems = self._report("doubled", f"delivered twice to {GROUP} with QoS 2", _repeated(numbers, delivered))
+        exactly_once = [number for number, qos in deliveries if qos == 2]
+        problems = self._report("doubled", f"delivered twice to {GROUP} with QoS 2", _repeated(exactly_once, delivered))
         problems += self._report("unstored", f"delivered to {GROUP} and not stored", set(numbers) - self._stored.keys())
-        missing = set(history) - delivered.keys()
-        if may_miss:
-            self.counts["shared_missed"] += len(missing)
-            return problems
-        return problems + self._report("lost", f"not delivered to {GROUP}", missing)
+        return problems + self._report("lost", f"not delivered to {GROUP}", set(history) - delivered.keys())
 
     def check_signals(self, name: str, deliveries: Sequence[tuple[int, int]]) -> list[str]:
         """Return the problems in the signals that a device has received, each with its QoS. Any may be missing."""
@@ -159,12 +160,10 @@ class MqttDevices(Workload):
         self._numbers = itertools.count(1)
         self._signals = itertools.count(-1, -1)
         self._compared = 0
-        self._began_alone = False
 
     async def begin(self, tag: str) -> None:
         """Spread the clients over the nodes again, so that every fault affects some, and start publishing."""
         await cancel(self._connections.values())
-        self._began_alone = self._is_alone()
         for devices in (self._publishers, self._subscribers, self._offline, self._members):
             for at, device in enumerate(devices):
                 self._next_node[device.name] = at
@@ -224,17 +223,11 @@ class MqttDevices(Workload):
         await cancel([*self._sending, *self._connections.values()])
 
     async def _check_group(self, history: Sequence[int]) -> list[str]:
-        def received() -> list[int]:
-            return [number for member in self._members for number in _numbers_of(member)]
+        def received() -> list[tuple[int, int]]:
+            return [(number, qos) for member in self._members for number, qos in member.got if number > 0]
 
-        # With several nodes, a shared subscription may miss messages (see the manual's known limits).
-        may_miss = not (self._began_alone and self._is_alone())
-        if not may_miss:
-            await holds_within(WAIT_S, lambda: self.ledger.missing_in_group(history) <= set(received()))
-        return self.ledger.check_group(history, received(), may_miss=may_miss)
-
-    def _is_alone(self) -> bool:
-        return len(self.deployment.nodes) == 1
+        await holds_within(WAIT_S, lambda: self.ledger.missing_in_group(history) <= dict(received()).keys())
+        return self.ledger.check_group(history, received())
 
     def _device(self, name: str, filter_: str = "") -> Device:
         return Device(name, partial(self._dial, name), filter_, more_filters=SIGNAL_FILTERS)

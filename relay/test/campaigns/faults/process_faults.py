@@ -8,9 +8,19 @@ import os
 import signal
 from collections.abc import Iterator
 from functools import partial
+from typing import Final
 
 from relay.test.campaigns.faults.jobs import DELAY_S_MAX
 from relay.test.campaigns.faults.scene import Scene
+
+CALM_S: Final = 3.0
+
+
+async def do_nothing(scene: Scene) -> None:
+    """The control: a round without a fault, in which nobody may be told of a gap."""
+    scene.deployment.is_calm = True
+    scene.strike(lambda: None)
+    await scene.hold(hold_s=CALM_S)
 
 
 async def kill(scene: Scene, role: str) -> None:

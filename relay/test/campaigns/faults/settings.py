@@ -33,10 +33,12 @@ RULES: Final = {
         {"pattern": "stream.*", "history": {"kind": "durable", **UNLIMITED}},
         {"pattern": "ballast.*", "history": {"kind": "durable", "messages_max": 1}},
         *({"pattern": f"{prefix}.*", "history": {"kind": "memory", **_KEPT}} for prefix in ("recent", "latest")),
+        {"pattern": "all.*.memory", "history": {"kind": "memory", **_KEPT}},
     ],
+    "pushes": [{"pattern": "all.**", "inbox": "away"}],
     "history": {"recovery_messages_max": KEPT_MAX},
     "queues": [
-        *({"pattern": f"{prefix}.*", **QUEUE_RULE} for prefix in ("jobs", "parked", "tasks")),
+        *({"pattern": f"{prefix}.*", **QUEUE_RULE} for prefix in ("jobs", "parked", "tasks", "all")),
         {"pattern": "chores.*", **QUEUE_RULE, "lease_s": JOB_LEASE_S, "ttl_s": 0},
         {"pattern": "outlasting.*", "deliveries_max": 1},
         {"pattern": "poison.*", "deliveries_max": 2, "absence_s": 1},

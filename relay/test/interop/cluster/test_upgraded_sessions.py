@@ -107,7 +107,9 @@ class RedisTests(UpgradeCase):
         redis = RedisProcess()
         self.addCleanup(redis.close)
         redis.start()
-        nodes = [NodeProcess(SETTINGS | {"store": {"kind": "redis"}, "redis": {"address": redis.address}}) for _ in range(2)]
+        nodes = [
+            NodeProcess(SETTINGS | {"store": {"kind": "redis"}, "redis": {"address": redis.address}}) for _ in range(2)
+        ]
         for node in nodes:
             self.addCleanup(node.close)
         self.start(nodes, previous_python(VERSION_1_1))

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from relay.cluster.slots.memory_leader import MemoryLeader
 from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
 from relay.cluster.slots.orphaned_sessions import OrphanAdopter
+from relay.cluster.slots.queue_leadership import LedQueues
+from relay.cluster.slots.queue_locator import QueueLocator
+from relay.cluster.slots.queues import SlotQueues
 from relay.cluster.slots.sessions import SlotSessions
 from relay.config import Config
 from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
@@ -17,6 +21,7 @@ from relay.core.sessions.stored.owed_events import HistoryIndex
 from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.keys.shared_tables import ReplicatedTables
 from relay.node.cluster.slot_stores import CATCH_UP_S
+from relay.node.sharing import share_queues
 from relay.store.factory import StoreFactory
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, SlotCluster
@@ -125,6 +130,18 @@ class WholeCluster:
         tables = ReplicatedTables(core.clock, {JOURNAL_FILTERS: filters.row_changed})
         tables.start(self.slots.nodes[node].keys)
         core.add_collaborators(shared_tables=tables, peer_requests=requests)
+
+    def share_queues(self, node: int) -> None:
+        """Let a node use the queues in the slots, also for shared subscriptions. This includes ``share_journal``."""
+        self.share_journal(node)
+        core, slots = self.cores[node], self.slots.nodes[node].slots
+        core.router.queues.open(SlotQueues(slots, COMMAND_BYTES_MAX))
+        locator = QueueLocator(node, slots, self.messages.messages[node])
+        service = SimpleNamespace(hub=core.hub, router=core.router, prefix=f"q{node}-{self.messages.boots}")
+        locator.led_queues = LedQueues(slots, share_queues(service, locator), core.clock)
+        for slot in slots:
+            slots.on_leader[-1](slot.number)  # these groups were already running
+        core.router.channels.use_shared_store(core.router.queues.proxy)
 
     def close(self) -> None:
         """Close all files."""

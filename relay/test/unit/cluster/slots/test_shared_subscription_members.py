@@ -5,7 +5,7 @@ from relay.dialects.mqtt.codec import EXPIRY, RECEIVE_MAX, SESSION_EXPIRY
 from relay.dialects.mqtt.packets import V5
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.core import FakeClient
-from relay.test.support.fixtures.mqtt import MqttNode, Published, publish, subscribe
+from relay.test.support.fixtures.mqtt import PUBACK, MqttNode, Published, publish, subscribe
 from relay.wire import audience, kinds
 from relay.wire.audience import Audience, AudienceList
 from relay.wire.message import Message
@@ -114,14 +114,6 @@ class PreferenceTests(GroupCase):
         members = [self.connected(node, name, level=V5, clean=False) for name, node in homes.items()]
         self.assertEqual(sorted(map(self.received, members)), [[b"1"], [b"2"]])
 
-    def test_member_on_a_node_that_announces_no_disconnects_keeps_its_turn(self):
-        """Node 3 behaves like the releases up to 1.0.0rc1."""
-        self.patch(self.all.cores[3].hub.remote_nodes, "set_members_disconnected", lambda *arguments: None)
-        self.member(1, "ann")
-        carl = self.member(3, "carl")
-        self.send(b"1", b"2")
-        self.assertEqual(len(self.received(carl)), 1)
-
     def test_publisher_without_echo_is_no_candidate(self):
         self.disconnect(self.member(1, "ann"))
         publisher = FakeClient(self.all.cores[2])
@@ -139,6 +131,20 @@ class PreferenceTests(GroupCase):
         self.all.run(0.1)
         announced = self.all.messages.messages[1].interest.flags_by_key
         self.assertEqual([name for _, _, name in announced if name == GROUP], [])
+
+
+class SeparateStoreTests(GroupCase):
+    def setUp(self):
+        super().setUp()
+        self.all.cores[2].hub.stores.has_separate_queues = True
+        self.member(1, "ann")
+
+    def test_publisher_waits_for_the_node_of_the_member(self):
+        self.assertEqual(self.exchange(self.bob, publish("t", b"1", 1, 1)), [(PUBACK, 1, 0)])
+        self.all.messages.transports[2].held.add(1)
+        self.assertEqual(self.exchange(self.bob, publish("t", b"2", 1, 2)), [])
+        self.all.kill(1)
+        self.all.until(lambda: self.bob.ended)
 
 
 class RetainAsPublishedTests(GroupCase):

@@ -307,7 +307,13 @@ class WillTests(StoredSessionCase):
         return client
 
     def stall_writes(self):
-        self.patch(SlotSessions, "change", lambda *arguments: None)
+        self.stalled = []
+        self.stall = self.patch(SlotSessions, "change", lambda *arguments: self.stalled.append(arguments))
+
+    def finish_writes(self):
+        self.stall.restore()
+        for arguments in self.stalled:
+            SlotSessions.change(*arguments)
 
     def test_will_survives_a_crash_right_after_connack(self):
         self.all.until(self.start_connecting().receive, 0.5)
@@ -471,6 +477,8 @@ class WillTests(StoredSessionCase):
         self.all.run(0.2)
         ann.lose()
         del ann
+        self.assertEqual(self.published_within(1.5), [])
+        self.finish_writes()
         self.assertEqual(self.published_within(1.5), [b"gone"])
 
     def test_goodbye_does_not_overtake_the_reply_to_a_will(self):
