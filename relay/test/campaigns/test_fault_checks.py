@@ -428,15 +428,14 @@ class WebhookTests(SynchronousTestCase):
 class PatternTests(SynchronousTestCase):
     def setUp(self):
         self.subscriber = PatternSubscriber()
-        self.subscriber.state_changed(SimpleNamespace(state="ready"))
         self.subscriber.event_received(SimpleNamespace(name="known", value=1))
 
     def test_missed_new_channel_is_detected(self):
         problems = self.subscriber.compare({"known": [1], "new": [2]})
         self.assertEqual(problems, ["got [] of new for [2], without notice"])
 
-    def test_new_session_must_recover_only_known_channels(self):
-        self.subscriber.state_changed(SimpleNamespace(state="ready"))
+    def test_notice_excuses_only_unknown_channels(self):
+        self.subscriber.gap_reported(1)
         problems = self.subscriber.compare({"known": [1, 3], "new": [2]})
         self.assertEqual(problems, ["got [1] of known for [1, 3], without notice"])
 
