@@ -345,8 +345,7 @@ class IncomingMigration:
         change_custody(session, CustodyEvent.ARRIVE)
 
         continuation.apply(self._migrations, session, final_state.lagging or not caught_up)
-        has_subscriptions = bool(self._migrations.router.channels.names_of(session))
-        if has_subscriptions and (final_state.has_gap or self._migrations.lacks_nodes(self._markers.mask)):
+        if final_state.has_gap and self._migrations.router.channels.names_of(session):
             self._hub.gap_notices.add([session])
         self._migrations.fences.fence_receiver(session, self._markers.mask)
         if final_state.announced or not self._confirmed:

@@ -216,10 +216,12 @@ class UnsureTests(ClusterCase):
         self.assertEqual(self.unsure_of(kinds.PUSH, all=True), 1)
 
     def test_pushes_form_no_run(self):
-        self.cluster.partition(1)
         core = self.cluster.cores[2]
         (session,) = core.hub.sessions.values()
-        run = Run(Message(kinds.PUSH, "news", seq=1, fields={kinds.USER: "bob"}), [b"", b""], [1, 2], 0, False)
+        self.cluster.connect(2, "cat")
+        run = Run(Message(kinds.PUSH, "news", seq=1, fields={kinds.USER: "cat"}), [b"", b""], [1, 2], 0, False)
+        self.assertEqual(core.router.run_policy.length(session, run, None), 2)
+        self.cluster.partition(1)
         self.assertEqual(core.router.run_policy.length(session, run, None), 1)
 
 
@@ -311,12 +313,12 @@ class ResumeTests(SynchronousTestCase):
 
     def test_notice_that_is_lost_with_the_connection_is_repeated(self):
         report_gaps(self.core)
-        self.ann.break_and_resume(noticed=False)
-        self.assertEqual(count_notices(self.ann.client), 1)
+        welcome = self.ann.break_and_resume(noticed=False)
+        self.assertEqual((welcome.resumed, count_notices(self.ann.client)), (True, 1))
 
     def test_notice_waits_for_a_disconnected_client(self):
-        self.ann.break_and_resume(noticed=True, meanwhile=lambda: report_gaps(self.core))
-        self.assertEqual(count_notices(self.ann.client), 1)
+        welcome = self.ann.break_and_resume(noticed=True, meanwhile=lambda: report_gaps(self.core))
+        self.assertEqual((welcome.resumed, count_notices(self.ann.client)), (True, 1))
 
     def test_session_that_cannot_be_resumed(self):
         window_s = self.core.config.timing.resume_window_s
