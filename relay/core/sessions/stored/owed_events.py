@@ -30,6 +30,7 @@ from relay.core.journal.cursor import gets_from_journal
 from relay.core.journal.entries import Position
 from relay.core.sessions.custody import CustodyEvent, change_custody
 from relay.core.sessions.session import buffered_bytes
+from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.interfaces.records import _JOURNAL_PART, POSITIONS_PART, HistoryQuery, HistoryResult
 from relay.util.coroutines import defer_outcome
 from relay.wire import kinds, names
@@ -62,6 +63,31 @@ _decode_start_times: Final = msgspec.msgpack.Decoder(tuple[dict[str, int], int])
 def parts_owed_since(subscriptions: Iterable[str], since_ms: int) -> dict[str, bytes]:
     """Return the parts of a stored session that is owed all that durable histories store from a Unix time on."""
     return {POSITIONS_PART: msgspec.msgpack.encode((dict.fromkeys(subscriptions, since_ms), 0))}
+
+
+def find_owed_parts(session: Session, parts: Mapping[str, bytes]) -> Mapping[str, bytes] | None:
+    """Return the ``parts`` of an adopted session for ``OwedEvents``, or None if it is owed nothing."""
+    assert session.persistent is not None
+    cursor = session.persistent.cursor
+    in_memory = [name for name in (() if cursor is None else cursor.names) if _is_in_memory(session.hub, name)]
+    if not in_memory or decode_core_state(parts[CORE_PART]).journals_histories:
+        return parts if POSITIONS_PART in parts else None
+
+    # Stored by relay 1.1: such a history has no position. The upgrade has emptied it, so all that it has is new.
+    start_times, evicted_ms = _decode_start_times(parts[POSITIONS_PART]) if POSITIONS_PART in parts else ({}, 0)
+    start_times = dict.fromkeys(in_memory, 1) | start_times
+    return {**parts, POSITIONS_PART: msgspec.msgpack.encode((start_times, evicted_ms))}
+
+
+def _is_in_memory(hub: Hub, name: str) -> bool:
+    """Return whether ``name`` is a channel whose history does not outlast a stop of all nodes."""
+    history = None if names.is_pattern(name) else hub.channel_rule(name).history
+    return history is not None and history.kind == "memory" and not _is_durable(hub, history.kind)
+
+
+def _is_durable(hub: Hub, kind: str) -> bool:
+    """Return whether a kind of history is in the durable store, as all are with the Redis store."""
+    return hub.stores.history(kind) is hub.stores.history("durable")
 
 
 class HistoryIndex:
@@ -101,7 +127,7 @@ class HistoryIndex:
 
 
 class OwedEvents:
-    """Migrates one session, whose stored ``parts`` include ``POSITIONS_PART``. Implements ``MigrationBuffer``."""
+    """Migrates one session, given the result of ``find_owed_parts``. Implements ``MigrationBuffer``."""
 
     def __init__(
         self,
@@ -205,12 +231,11 @@ class OwedEvents:
         return [channel for channel in channels if pattern_reaches(pattern, channel)]
 
     def _is_owed(self, channel: str) -> bool:
-        """Return whether the session still subscribes to a channel, and its history is of a kind that has positions."""
+        """Return whether the session still subscribes to a channel, and has not received it without a position."""
         if channel.startswith("$") or not is_subscribed_to(self._session, channel):
             return False
         history = self._hub.channel_rule(channel).history
-        stores = self._hub.stores
-        return history is not None and stores.history(history.kind) is stores.history("durable")
+        return history is not None and (channel in self._start_times or _is_durable(self._hub, history.kind))
 
     async def _read_history(self, channel: str, since_ms: int) -> None:
         position = await self._find_start(channel, since_ms)

@@ -104,6 +104,8 @@ class PersistedState(msgspec.Struct, array_like=True):
         restricted_wills: Like ``wills``, each with its audience, which a frame cannot hold.
         unrequested: The subscriptions without ``Subscription.is_requested``, which are usually few.
             Stored by relay 0.8: None.
+        journals_histories: Whether a session journal covers its channels that have a history too.
+            Stored by relay 1.1: False.
     """
 
     permit: Permit
@@ -117,6 +119,7 @@ class PersistedState(msgspec.Struct, array_like=True):
     infos: dict[str, bytes] = {}
     restricted_wills: tuple[tuple[float, float, bytes, Audience], ...] = ()
     unrequested: tuple[str, ...] | None = None
+    journals_histories: bool = False
 
     def decode_wills(self) -> Iterator[tuple[float, float, Message]]:
         """Yield all wills as ``Wills.dump`` returned them."""
@@ -499,6 +502,7 @@ class PersistentSession(ABC):
             reasons=dump_reasons(session),
             infos=infos,
             unrequested=tuple(name for name in subscriptions if not session.subscriptions[name].is_requested),
+            journals_histories=self.uses_journal,
         )
         return msgspec.msgpack.encode(state)
 

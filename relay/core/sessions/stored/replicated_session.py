@@ -60,6 +60,7 @@ class ReplicatedPersistentSession(PersistentSession):
             super().announce_gap(error, may_discard=may_discard)
 
     def _load_stored_parts(self, parts: Mapping[str, bytes]) -> None:
+        self._has_core_changes = True  # The next write sets ``journals_histories``.
         self.is_incomplete = INCOMPLETE_PART in parts
         self.generation = int(parts.get(_GENERATION_PART, 0))
         self._owner.journal.update_cursor(self.session, parts)

@@ -42,13 +42,13 @@ from relay.core.internode.peers import Hosts
 from relay.core.sessions.custody import Custody, CustodyEvent, change_custody
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
-from relay.core.sessions.stored.owed_events import READS_MAX, FindChannels, OwedEvents
+from relay.core.sessions.stored.owed_events import READS_MAX, FindChannels, OwedEvents, find_owed_parts
 from relay.core.sessions.stored.persistence import CORE_PART, WILLS_ONLY, PersistentSession
 from relay.core.sessions.stored.replicated_session import ReplicatedPersistentSession
 from relay.core.sessions.wills.stored import create_placeholder, encode_wills
 from relay.errors import Gone, RelayError, Unavailable
 from relay.interfaces.problems import Problem
-from relay.interfaces.records import POSITIONS_PART, OwnedSession, SessionChange, StoredSession
+from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
 from relay.wire import kinds
 from relay.wire.internode import SESSION, Target
@@ -493,13 +493,15 @@ class ReplicatedSessions:
                 was_connected = not found.ends_ms
                 if was_connected and self._hub.migrations is not None:
                     self._hub.migrations.fences.fence_adopted(session)
-                if POSITIONS_PART in found.parts:
-                    delivery = Deferred.fromCoroutine(self._deliver_owed_events(session, found))
-                    delivery.addErrback(partial(self._on_owed_events_failed, session))
+                delivery = Deferred.fromCoroutine(self._deliver_owed_events(session, found))
+                delivery.addErrback(partial(self._on_owed_events_failed, session))
 
     async def _deliver_owed_events(self, session: Session, found: StoredSession) -> None:
+        parts = find_owed_parts(session, found.parts)
+        if parts is None:
+            return
         persistence = self._sessions.persistence
-        await OwedEvents(session, found.parts, persistence, self._find_channels, self._history_reads).deliver()
+        await OwedEvents(session, parts, persistence, self._find_channels, self._history_reads).deliver()
         if not session.ended:
             self._sessions.rights.review(session)  # Some checks were postponed until the session is held.
 

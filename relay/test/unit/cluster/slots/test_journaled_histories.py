@@ -1,5 +1,7 @@
 """Tests the publications that go to the session journal and then to a history, or around that history."""
 
+from types import SimpleNamespace
+
 from twisted.internet.defer import maybeDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -97,6 +99,9 @@ class DeliveryTests(JournalCase):
         self.assertEqual(self.received(carl), [b"1", b"2"])
 
     def test_each_publication_of_a_run_is_an_entry(self):
+        policy = self.router.histories.policy_for("disk.a")
+        self.router.histories.store_for(policy)
+        policy.run_store = SimpleNamespace(takes_run=lambda *run: True)  # Redis takes runs.
         self.listen("disk/a")
         self.all.kill(1)
         self.bob.send_raw(b"".join(publish("disk/a", b"%d" % number, 1, number) for number in (1, 2, 3)))

@@ -8,7 +8,7 @@ from relay.core.sessions.stored import owed_events
 from relay.core.sessions.stored.owed_events import HistoryIndex, OwedEvents
 from relay.core.sessions.stored.replicated_session import ReplicatedPersistentSession
 from relay.errors import Unavailable
-from relay.interfaces.records import HistoryQuery
+from relay.interfaces.records import HistoryQuery, StoredSession
 from relay.test.support.clusters.stored_session_case import Qos2Case
 
 
@@ -99,7 +99,30 @@ class OwedEventsTests(Qos2Case):
         self.crash_old_release("disk/#")
         self.send(b"secret", topic="disk/secret")
         self.upgrade()
+        self.all.orphans[3].claim(("default", "", "ann"), lambda result: None)
+        self.all.until(lambda: self.holders("ann") == [3] and self.session().custody is Custody.HELD)
+        self.assertNotIn(b"secret", [message.body for message in self.session().unacked])
+
+    def test_memory_history_has_what_was_published_before_the_adoption(self):
+        self.old_release.append(self.patch(ReplicatedPersistentSession, "uses_journal", False))
+        self.listen("kept/a")
+        self.all.kill(1)
+        self.send(b"1", topic="kept/a")
+        self.upgrade()
         self.assert_delivered(b"1")
+
+    def test_memory_history_is_not_replayed_to_a_session_of_this_release(self):
+        self.upgrade()
+        self.send(b"before", topic="kept/a")
+        self.listen("kept/a")
+        # This replaces a crash, which could take the history with it.
+        self.all.cores[1].sessions.persistence.replicated.adopt(self.stored_copy())
+        self.all.run(0.5)
+        self.assert_delivered(node=1)
+
+    def stored_copy(self):
+        stored = self.session().persistent
+        return StoredSession(stored.number, "mqtt", "default", "", "ann", 0, dict(stored._parts), [])
 
     def test_history_from_a_backup_repeats_nothing(self):
         self.crash_old_release("disk/a", epoch="before the restore")
