@@ -276,6 +276,8 @@ class DialectProtocol:
     """Whether the client responds even to a cancelled call. The response may merely confirm the cancellation."""
     promises_pings = False
     """Whether the client expects a ping every 1.5 heartbeat intervals, even while it is active."""
+    gives_receipts = False
+    """Whether ``send`` now writes or discards each direct message at once, so that a WebSocket pong can confirm it."""
     uses_expire_at = False
     """Whether tokens may set the expiry of a connection or subscription with the ``expire_at`` claim."""
     verifies_publisher_info = False

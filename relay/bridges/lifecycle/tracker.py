@@ -15,7 +15,7 @@ from twisted.logger import Logger
 
 from relay.bridges.lifecycle.replication import APPLY_CHANGES, ChangeBatch, TableReplicator
 from relay.bridges.lifecycle.table import CLOSED_QUEUE, OpenEvent, OpenEventTable
-from relay.core.lifecycle_events import MESSAGES_DROPPED, OFFLINE_MESSAGE, LifecycleEvent, with_current_trace
+from relay.core.lifecycle_events import MESSAGES_DROPPED, LifecycleEvent, with_current_trace
 from relay.core.lifecycle_subjects import SubjectFinder, subject_of
 from relay.errors import NotFound, RelayError
 from relay.util.bounded_table import BoundedTable
@@ -119,8 +119,8 @@ class LifecycleTracker:
         When two nodes meet, each sees the other's channels and users as new. Events then wait for the other node's
         table, which shows what has already been announced.
         """
-        if event.event in (OFFLINE_MESSAGE, MESSAGES_DROPPED):
-            # These have no counterpart, and must not close the user's ``user_online``.
+        if event.event == MESSAGES_DROPPED:
+            # It has no counterpart, and must not close the user's ``user_online``.
             self._webhooks.enqueue(event)
         elif self._waiting_events:
             self._waiting_events.append(with_current_trace(event))

@@ -132,7 +132,7 @@ class LocalNode:
 
     def _push_sessions(self, realm: str, target: Target, message: Message) -> Outcome:
         if target.only_receipts:
-            return count_local_receipts(self._hub, realm, target.name)
+            return count_local_receipts(self._hub, realm, target.name, message)
         if target.withdrawn_offer:
             self._router.queues.away.withdraw_offer(target.withdrawn_offer)
             return 0, 0

@@ -21,7 +21,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, gatherResults, succeed
 
 from relay import errors
 from relay.core.internode.outbound import EMPTY_TALLY, able_to_receive, resolve_receivers, target_of
@@ -140,13 +140,17 @@ class AwayPushes:
         """Send a push to local sessions. Return the number of receipts, and the frames that have none."""
         sent_before = [session.sent for session in sessions]
         # A receipt would also cover a push that had been dropped for a slow client.
-        self._hub.deliver(push, sessions, policy="disconnect")
+        reached = self._hub.deliver(push, sessions, policy="disconnect")
         frames = [(each, each.sent) for each, before in zip(sessions, sent_before, strict=True) if each.sent > before]
+
+        def ask(session: Session) -> Deferred[bool]:
+            may_be_discarded = reached < len(frames) and session.peer is not None and session.peer.machine is not None
+            return succeed(False) if may_be_discarded else self._hub.receipts.ask(session)
 
         def summarize(receipts: list[bool]) -> tuple[int, list[SentFrame]]:
             return sum(receipts), [frame for frame, receipt in zip(frames, receipts, strict=True) if not receipt]
 
-        return self._hub.receipts.ask_each(session for session, _ in frames).addCallback(summarize)
+        return gatherResults([ask(session) for session, _ in frames]).addCallback(summarize)
 
     def _send_offer(self, session: Session, message: Message, push: Message) -> tuple[str, Deferred[DeliveryTally]]:
         """Offer a push to the user's sessions in other processes. Return the offer's ID, and their counts."""

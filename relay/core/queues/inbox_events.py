@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred, gatherResults, succeed
 
-from relay.core.internode.outbound import EMPTY_TALLY
+from relay.core.internode.outbound import EMPTY_TALLY, able_to_receive
 from relay.core.lifecycle_events import OFFLINE_MESSAGE, InboxMessage, LifecycleEvent, with_current_trace
 from relay.core.outbox_confirmation import Confirmation, confirm, derive_id
 from relay.core.queues.registry import INBOX
@@ -26,11 +26,11 @@ TEXT_BYTES_MAX: Final = 4096
 INBOX_PREFIX: Final = f"{INBOX}."
 
 
-def count_local_receipts(hub: Hub, realm_name: str, user: str) -> Deferred[int]:
-    """Ask the user's clients in this process for a receipt, and count those that give one."""
+def count_local_receipts(hub: Hub, realm_name: str, user: str, push: Message) -> Deferred[int]:
+    """Ask the user's clients in this process that could get ``push`` for a receipt, and count those that give one."""
     realm = hub.realms.get(realm_name)
-    sessions = () if realm is None else list(realm.users.get(user, ()))
-    return hub.receipts.ask_each(sessions).addCallback(sum)
+    sessions = () if realm is None else able_to_receive(realm.users.get(user, ()), push)
+    return gatherResults([hub.receipts.ask(session) for session in sessions]).addCallback(sum)
 
 
 def report_if_offline(hub: Hub, message: Message, sender: Sender | None, put: QueuePut) -> Confirmation | None:
@@ -54,7 +54,10 @@ def report_if_offline(hub: Hub, message: Message, sender: Sender | None, put: Qu
             return succeed(None)
         return confirm(store_event(event, event_id, is_repeated), hub.wheel)
 
-    counts = [count_local_receipts(hub, put.realm, user), _count_remote_receipts(hub, put.realm, user, message.name)]
+    counts = [
+        count_local_receipts(hub, put.realm, user, message),
+        _count_remote_receipts(hub, put.realm, user, message.name),
+    ]
     return gatherResults(counts).addCallback(store_if_offline)
 
 

@@ -107,6 +107,10 @@ class BasePeer:
         """Return whether the node has stopped reading from the client."""
         return False
 
+    def ping_for_receipt(self, seq: int) -> bool:
+        """Ping a client of another protocol so that its answer arrives as a pong with ``seq``, or return False."""
+        return False
+
     def abort(self) -> None:
         """Drop the connection and its unsent output."""
         self.outbox.abandon()

@@ -6,15 +6,14 @@
               the connection is closed, and its session stays resumable
 
 A connection can die in silence, and the heartbeat notices that only after a minute. Closing it spares later senders the
-wait. Only relay's own protocol ties a pong to its ping, so the clients of other protocols give no receipts.
+wait. Other protocols do not tie a pong to its ping, so their clients give receipts only over WebSocket, if at all.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from twisted.internet.defer import Deferred, gatherResults, succeed
+from twisted.internet.defer import Deferred, succeed
 
 from relay.wire import kinds
 
@@ -54,18 +53,17 @@ class Receipts:
     def ask(self, session: Session) -> Deferred[bool]:
         """Find out whether the client has all the frames that it was sent so far."""
         connection = self._hub.connections.get(session)
-        if connection is None or connection.is_closed or connection.peer.machine is not None:
+        if connection is None or connection.is_closed:
             return succeed(False)
 
         seq = self._last_seq = self._last_seq % SEQ_MAX + 1
+        if connection.peer.machine is None:
+            session.send_ack(kinds.PING, seq)
+        elif not connection.peer.ping_for_receipt(seq):
+            return succeed(False)
         ping = _Ping(self._check_later(connection, seq))
         self._pings.setdefault(connection, {})[seq] = ping
-        session.send_ack(kinds.PING, seq)
         return ping.receipt
-
-    def ask_each(self, sessions: Iterable[Session]) -> Deferred[list[bool]]:
-        """Like ``ask``, for several sessions at once."""
-        return gatherResults([self.ask(session) for session in sessions])
 
     def pong_received(self, connection: Connection, seq: int) -> None:
         """Confirm the ping with this ``seq``, and all earlier ones."""

@@ -284,6 +284,7 @@ class WampProtocol(DialectProtocol, OversizeHandler):
     def _send_welcome(self, welcome: Welcome) -> None:
         """Send WELCOME for a new or resumed session."""
         self.state = OPEN
+        self.gives_receipts = True
         address = getattr(self.line, "address", "")  # A plugin's transport need not have one.
         details = self._handshake.details(welcome, self.identity, address)
         if self.session_state is not None:

@@ -406,6 +406,7 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
         self._buffered = []
         for data in buffered:
             self._write(data)
+        self.gives_receipts = True
 
     def _client_fields(self) -> Json:
         return {"client": self._session, "version": VERSION}

@@ -505,11 +505,13 @@ class OfflineMessageTests(SynchronousTestCase):
 
         self.assertEqual(self.next_text(), "offline")
 
-    def test_retry_causes_no_second_event(self):
+    def test_retry_repeats_the_event_with_its_id(self):
         for text in ("first", "first", "second"):
             self.push(text, idempotency_key=text)
 
-        self.assertEqual([self.next_text(), self.next_text()], ["first", "second"])
+        first, retried, second = (EVENTS.get(timeout=WAIT_S) for _ in range(3))
+        self.assertEqual([event["message"]["text"] for event in (first, retried, second)], ["first", "first", "second"])
+        self.assertEqual([retried["id"] == first["id"], second["id"] == first["id"]], [True, False])
 
     def test_long_body_is_omitted(self):
         self.push("x" * 5000)

@@ -273,6 +273,18 @@ class DishonestSenderTests(Transfers):
 
 class StoredFileTests(Transfers):
     @asyncio_test
+    async def test_file_is_stored_if_its_offer_times_out(self) -> None:
+        ann = await self.client("ann")
+        call = ann.call
+
+        def call_with_short_offer(name: str, *arguments: Any, **options: Any) -> Any:
+            return call(name, *arguments, **(options | {"timeout_s": 0.2} if name == "file.offer" else options))
+
+        self.patch(ann, "call", call_with_short_offer)
+        async with Receiver(await self.client("silent"), self.inbox, lambda incoming: asyncio.Event().wait()):
+            self.assertIsNotNone(await send(ann, self.file(), "silent", store="away", direct=False))
+
+    @asyncio_test
     async def test_stored_and_fetched(self) -> None:
         """Only the recipient is notified and can read the file. Fetching deletes it."""
         ann = await self.client("ann")

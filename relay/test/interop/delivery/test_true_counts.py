@@ -30,7 +30,9 @@ from relay.test.interop.delivery.receivers import (
     PUSHES,
     RECEIVERS,
     SERVER_SUBSCRIPTIONS,
+    Centrifuge,
     Relay,
+    Wamp,
     listeners,
 )
 from relay.test.support.fixtures.token import SECRET
@@ -178,9 +180,11 @@ class Crossing:
         """Return how often a value has arrived before a message that is sent now."""
         last = new_value()
         marker = await receiver.request_marker() or last["marker"]
-        way = Sender.publication if EVENTS in receiver.receives else Sender.direct_message
-        if receiver.receives:
-            await way(self.senders["the same node"], receiver, last)
+        sender = self.senders["the same node"]
+        if EVENTS in receiver.receives:
+            await sender.publication(receiver, last)
+        elif receiver.receives:
+            await sender.push(receiver.name, last, user=receiver.user, level=0)  # A rule must not store it.
         await self._wait_for(receiver, marker)
         count = self._count(receiver, value["marker"])
         self._logs[receiver].clear()
@@ -235,7 +239,7 @@ class Crossing:
         stored = await self.try_way(receiver, Sender.inbox_message, Answer(0, is_stored=True))
         for way in AWAY_WAYS:
             is_received = LIVE_WAYS[way] <= set(receiver.receives)
-            is_confirmed = isinstance(receiver, Relay)  # The other protocols have no receipts.
+            is_confirmed = is_received and isinstance(receiver, (Relay, Wamp, Centrifuge))  # Others give no receipts.
             stored += await self.try_way(receiver, way, Answer(int(is_confirmed), not is_confirmed), int(is_received))
         await self.check_stored(receiver, "$inbox", stored)
 

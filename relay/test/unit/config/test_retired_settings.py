@@ -94,6 +94,9 @@ class SwitchTests(FileCase):
     def test_journal_cannot_be_turned_off(self):
         self.assertIn("QoS 0 does not use the journal", self.refusal({"stored_sessions": {"journal_bytes_max": 0}}))
 
+    def test_inbox_rule_unconfirmed_is_refused(self):
+        self.assertIn("write `away`", self.refusal({"pushes": [{"pattern": "chat.*", "inbox": "unconfirmed"}]}))
+
     def test_malformed_section_is_reported_as_usual(self):
         for settings in ({"handlers": 3}, {"listeners": {"a": 1}}, {"listeners": [3]}, {"auth": []}):
             self.assertIn(f"{next(iter(settings))}", self.refusal(settings))

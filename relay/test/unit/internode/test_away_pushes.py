@@ -6,6 +6,8 @@ from twisted.internet.defer import succeed
 from relay.config import Config, PushRule
 from relay.config.queues import QueueLimits
 from relay.core.sessions.receipts import RECEIPT_S, RECEIPT_S_MAX
+from relay.core.sessions.send_buffer import DISCONNECT, POLICY_MASK
+from relay.dialects.wamp.protocol import WampProtocol
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore
@@ -137,6 +139,12 @@ class ReceiptTestsMixin:
         self.push(flags=kinds.UNRELIABLE | kinds.INDEPENDENT)
         self.assertEqual([push.flags for push in self.bob.receive(kinds.PUSH)], [0])
 
+    def test_push_is_not_dropped_for_a_slow_client(self):
+        sent_flags = []
+        self.bob.peer.send = lambda frame, key=None, flags=0: sent_flags.append(flags)
+        self.push()
+        self.assertEqual(sent_flags[0] & POLICY_MASK, DISCONNECT)
+
     def test_client_that_is_not_being_read_stays_connected(self):
         self.bob.peer.is_reading_paused = lambda: True
         seq = self.push()
@@ -145,7 +153,7 @@ class ReceiptTestsMixin:
         self.wait(2)
         self.assertEqual((self.outcome_of(seq), self.bob.connection.is_closed), ("stored as 1", False))
 
-    def test_client_of_another_protocol_gets_a_push_that_is_also_stored(self):
+    def connect_wamp(self):
         self.bob.disconnect()
         core = self.all.cores[self.node]
         client = WampNode(core).client()
@@ -153,6 +161,32 @@ class ReceiptTestsMixin:
         client.send(REGISTER, 1, {}, "note")
         self.wait()
         client.receive()
+        return client
+
+    def test_websocket_pong_is_a_receipt(self):
+        client = self.connect_wamp()
+        seq = self.push()
+        self.confirm(client)
+        self.assertEqual(self.outcome_of(seq), "reached 1")
+
+    def test_websocket_pong_without_the_payload_is_no_receipt(self):
+        client = self.connect_wamp()
+        seq = self.push()
+        client.pings = 1
+        client.pong()
+        self.wait(RECEIPT_S + 1)
+        self.assertEqual(self.outcome_of(seq), "stored as 1")
+
+    def test_push_that_the_protocol_discards_is_stored(self):
+        client = self.connect_wamp()
+        self.patch(WampProtocol, "write_with_payload", lambda *arguments: False)
+        seq = self.push()
+        self.confirm(client)
+        self.assertEqual(self.outcome_of(seq), "stored as 1")
+
+    def test_client_that_cannot_confirm_gets_a_push_that_is_also_stored(self):
+        client = self.connect_wamp()
+        list(self.all.cores[self.node].hub.sessions.values())[-1].peer.machine.gives_receipts = False
         self.assertEqual(self.outcome_of(self.push()), "stored as 1")
         self.assertEqual([message[0] for message in client.receive()], [INVOCATION])
 
