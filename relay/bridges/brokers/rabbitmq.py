@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import pika
 from pika.adapters.twisted_connection import _TwistedConnectionAdapter
+from pika.channel import Channel
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Protocol
@@ -72,6 +73,31 @@ class _Denied(BrokerError):
         self.code = code
 
 
+class _UndecodableProperties(pika.BasicProperties):  # type: ignore[misc]  # pika has no types
+    """The properties of a message whose headers nest too deeply for pika."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__()
+        self.error = error
+
+
+class _Channel(Channel):  # type: ignore[misc]  # as above
+    """Delivers a message with undecodable headers, which pika would have the broker discard."""
+
+    def _on_deliver(self, method_frame: Any, header_frame: Any, body: bytes) -> None:
+        if header_frame.decode_error is not None:
+            header_frame.properties = _UndecodableProperties(header_frame.decode_error)
+            header_frame.decode_error = None
+        super()._on_deliver(method_frame, header_frame, body)
+
+
+class _Adapter(_TwistedConnectionAdapter):  # type: ignore[misc]  # as above
+    """A connection whose channels are ``_Channel``."""
+
+    def _create_channel(self, channel_number: int, on_open_callback: Any) -> _Channel:
+        return _Channel(self, channel_number, on_open_callback)
+
+
 class _Connection(Protocol):
     """One AMQP connection with one channel at a time.
 
@@ -98,9 +124,7 @@ class _Connection(Protocol):
             client_properties={"connection_name": params.own_name},
             max_inbound_message_body_size=MESSAGE_BYTES_MAX,
         )
-        self._connection = _TwistedConnectionAdapter(
-            parameters, self.answered, self._ended, self._ended, params.reactor
-        )
+        self._connection = _Adapter(parameters, self.answered, self._ended, self._ended, params.reactor)
         self._connection.add_on_connection_blocked_callback(self._on_blocked_changed)
         self._connection.add_on_connection_unblocked_callback(self._on_blocked_changed)
 
@@ -231,7 +255,6 @@ class Reader:
         queue = self._name if config.exchange else config.topic
         await connection.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
         channel.add_on_cancel_callback(lambda frame: self._receive_buffer.lost(f"the queue {queue} is gone"))
-        self._accept_undecodable_messages(channel)
         await connection.wait(channel.basic_consume, queue, self._on_message)
 
     async def read(self) -> list[BrokerRecord]:
@@ -273,29 +296,19 @@ class Reader:
                     queue=queue,
                 )
 
-    def _accept_undecodable_messages(self, channel: Any) -> None:
-        """Make a dead letter of a message whose headers nest too deeply, which pika would have the broker discard."""
-        on_deliver = channel._on_deliver  # noqa: SLF001 - pika has no hook for this
-
-        def deliver(method_frame: Any, header_frame: Any, body: bytes) -> None:
-            if header_frame.decode_error is None:
-                on_deliver(method_frame, header_frame, body)
-                return
-            method = method_frame.method
-            topic = _to_text(method.routing_key) or self._config.topic
-            reason = f"its headers cannot be read: {header_frame.decode_error}"
-            self._receive_buffer.add(UnreadableRecord(topic, body, ack_handle=method.delivery_tag, reason=reason))
-
-        channel._on_deliver = deliver  # noqa: SLF001 - as above
-
     def _on_message(self, channel: object, method: Any, properties: Any, body: bytes) -> None:
+        topic = _to_text(method.routing_key) or self._config.topic
+        if isinstance(properties, _UndecodableProperties):
+            reason = f"its headers cannot be read: {properties.error}"
+            self._receive_buffer.add(UnreadableRecord(topic, body, ack_handle=method.delivery_tag, reason=reason))
+            return
+
         raw_headers = (properties.headers or {}).items()
         headers = {
             _to_text(name): _to_text(value) for name, value in raw_headers if isinstance(value, str | bytes | int)
         }
         if properties.content_type:
             headers[CONTENT_TYPE] = _to_text(properties.content_type)
-        topic = _to_text(method.routing_key) or self._config.topic
         id_ = _to_text(properties.message_id or "")
         self._receive_buffer.add(
             BrokerRecord(topic, body, headers.pop(KEY, ""), headers, id_, ack_handle=method.delivery_tag)

@@ -27,6 +27,7 @@ BROKEN_ON_PURPOSE = {
     "python relay.config.Config __init__ yaml_1_2_documents": "a retired setting as an argument",
     **{f"setting * {path.rpartition('.')[2]}": "a retired setting at its other value" for path in RETIRED},
     "setting Cluster api local": "the value `local` of `cluster.api`",
+    "setting PushRule inbox unconfirmed": "`inbox: unconfirmed`",
     "setting Redis api local": "`redis.api`",
     "setting Store keys_api local": "`store.keys_api`",
     "command python -m relay.core.fastpath.check": "`python -m relay.core.fastpath.check`",

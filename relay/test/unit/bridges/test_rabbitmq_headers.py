@@ -26,7 +26,7 @@ def header_frame(depth):
 
 class NestedHeaderTests(SynchronousTestCase):
     def read_message(self, depth):
-        channel = Channel(Mock(), 1, lambda channel: None)
+        channel = rabbitmq._Adapter._create_channel(Mock(), 1, lambda channel: None)
         channel._set_state(Channel.OPEN)
 
         class OpenConnection:
