@@ -54,7 +54,7 @@ PLANTS = (
     (
         "taken-while-it-moves",
         "core.sessions.migration.manager",
-        "        if session.migration is not None:\n"
+        "        if session.custody is not Custody.HELD:\n"
         '            raise errors.Unavailable("the session is already migrating")\n',
         "",
     ),
