@@ -18,7 +18,7 @@ BEHIND_MAX: Final = 1000
 
 It is not zero because some entries are always in flight during writes.
 """
-ADVISORY_KINDS: Final = ("application", "capacity", "threads")
+ADVISORY_KINDS: Final = ("application", "capacity", "dropped", "durability", "threads")
 """The kinds of problem that are listed, but leave the cluster well.
 
 They can last while all nodes work, and scripts wait for ``well`` before they restart the next node.
@@ -66,7 +66,7 @@ class View(Reply, frozen=True, kw_only=True):
 class ClusterStatus(FromNodes, frozen=True, kw_only=True):
     """The health of the cluster."""
 
-    well: Annotated[bool, field(1, "true: no problems other than application, capacity or threads")] = False
+    well: Annotated[bool, field(1, "true: no problems, or only advisory ones")] = False
     troubles: Annotated[tuple[str, ...], field(2, "a description of each problem")] = ()
     views: Annotated[tuple[View, ...], field(3, "each node's view of the cluster", "all")] = ()
 

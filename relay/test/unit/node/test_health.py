@@ -224,7 +224,7 @@ class HealthTests(SynchronousTestCase):
             self.assertIn(line, lines)
 
     def test_advisory_problems_are_listed_without_failing_the_cluster_status(self):
-        kinds = ("application", "capacity", "threads")
+        kinds = ("application", "capacity", "dropped", "durability", "threads")
         self.reporter.current_problems = [Problem(kind, kind) for kind in kinds]
         view = View(sees=ClusterShown(by="alone"), health=self.node[HealthService].summary())
         status = ClusterStatus(views=(view,)).finalized()
