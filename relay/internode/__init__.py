@@ -10,9 +10,9 @@ The *core* is the part of a node that serves its own clients. A node's *interest
 procedures and sessions for which it wants messages. A *push* is a one-way direct message.
 
 Invariant:
-    Once a client's subscription, registration or login is confirmed, every linked node routes to it. The exception is a
-    node that has not acknowledged the change within ``ack_wait_s``. Messages from one node to another arrive in order
-    and at most once. Sending to a node that has no receiver is harmless.
+    Once a client's subscription, registration or login is confirmed, every linked node routes to it. A registration or
+    login waits only ``ack_wait_s`` for a slow node, whose senders then get an error. Messages from one node to another
+    arrive in order and at most once. Sending to a node that has no receiver is harmless.
 
 State:
     - Each node is the only writer of its own interest (``interest``), which has a version and lives in memory.

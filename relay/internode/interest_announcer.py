@@ -1,13 +1,17 @@
 """Announces this node's interest (its channels, users and procedures) to peers, and waits for their acknowledgements.
 
 Each change increments a version number. A caller can wait until every reachable peer has acknowledged that version. The
-wait lasts at most ``MessageOptions.ack_wait_s`` seconds.
+wait lasts at most ``MessageOptions.ack_wait_s`` seconds, unless it is *patient*.
+
+A subscription waits patiently, because a slow peer would publish past it without anybody noticing. A peer that stays
+silent is lost after ``silent_s``, which ends the wait, and reports a gap when it returns.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
+from typing import Final
 
 from zope.interface import implementer
 
@@ -16,6 +20,9 @@ from relay.internode.interest import CHANNEL, HERE, PROCEDURE, USER, Key, LocalI
 from relay.internode.peers import PeerNodes
 from relay.internode.provider_selection import pack_providers
 from relay.util.timer_wheel import TimerEntry, TimerWheel
+
+PATIENT_WAIT_S: Final = 30.0
+"""The limit for a peer that is neither silent nor answers. By then, a client has given up its request."""
 
 
 class VersionWaiter(TimerEntry):
@@ -80,7 +87,7 @@ class InterestAnnouncer:
         if self._interest.set(key, bit, present):
             self._peers.batcher.flush_later()
 
-    def when_acked(self, function: Callable[[], object]) -> None:
+    def when_acked(self, function: Callable[[], object], is_patient: bool = False) -> None:
         """Call ``function`` once all peers have acknowledged the current interest, or when the wait times out."""
         version = self._interest.version
         if self._peers.min_acked_version() >= version:
@@ -89,7 +96,7 @@ class InterestAnnouncer:
 
         waiter = VersionWaiter(version, function)
         self._waiters.append(waiter)
-        self._wheel.add(waiter, self._peers.options.ack_wait_s)
+        self._wheel.add(waiter, PATIENT_WAIT_S if is_patient else self._peers.options.ack_wait_s)
 
     def expect_user(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
         """Announce ``user`` to the peers in advance, before a new session of that user starts.

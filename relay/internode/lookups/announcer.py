@@ -70,19 +70,19 @@ class ListingAnnouncer(InterestAnnouncer):
         if self._announces_all_names:
             self._announce_name(key, flags)
 
-    def when_acked(self, function: Callable[[], object]) -> None:
+    def when_acked(self, function: Callable[[], object], is_patient: bool = False) -> None:
         """Call ``function`` once the names are written and all peers have acknowledged the announcements."""
         wait_for_peers = super().when_acked
-        self._rounds.when_finished(lambda: wait_for_peers(function))
+        self._rounds.when_finished(lambda: wait_for_peers(function, is_patient))
 
-    def when_listed(self, function: Callable[[], object]) -> None:
+    def when_listed(self, function: Callable[[], object], is_patient: bool = False) -> None:
         """Call ``function`` once all peers can find this process's current users and channels."""
-        self._rounds.when_finished(lambda: self.confirm_writes(function))
+        self._rounds.when_finished(lambda: self.confirm_writes(function, is_patient))
 
-    def confirm_writes(self, function: Callable[[], object]) -> None:
+    def confirm_writes(self, function: Callable[[], object], is_patient: bool = False) -> None:
         """Like ``when_listed``, for the callback of a round. It waits only if the table alone does not suffice."""
         if self._is_unlisted or self._announces_all_names:
-            super().when_acked(function)
+            super().when_acked(function, is_patient)
         else:
             function()
 

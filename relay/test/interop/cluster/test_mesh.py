@@ -22,7 +22,7 @@ SECRET = "a secret of the test's nodes"
 
 
 async def wait_for_interest(ann: Client, bob: Client) -> None:
-    """Wait until Bob's node knows Ann's subscriptions. Her own requests wait at most 0.2 s for that."""
+    """Wait until Bob's node knows Ann's subscriptions. Her own requests wait only for linked nodes."""
     probe_received = asyncio.Event()
     await ann.subscribe("probe", lambda event: probe_received.set())
     async with asyncio.timeout(WAIT_S):

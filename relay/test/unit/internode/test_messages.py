@@ -139,6 +139,28 @@ class PublishTests(MessageTestCase):
         self.assertEqual(ann.reply_to(seq).get(kinds.UNSURE), 1)
         self.assertEqual(len(cluster.messages[1].remote_nodes.queries), 0)
 
+    def test_subscription_waits_for_a_slow_node(self):
+        for name in ("a", "a.*", "$group.g.a"):
+            cluster = self.cluster(2)
+            bob = cluster.connect(2, "bob")
+            cluster.transports[2].held.add(1)
+            seq = bob.send(kinds.SUBSCRIBE, name)
+            cluster.settle(3)
+            self.assertEqual(bob.inbox, [])
+
+            cluster.transports[2].held.clear()
+            cluster.transports[2].carry(1)
+            cluster.settle()
+            self.assertEqual(bob.reply_to(seq).kind, kinds.REPLY)
+
+    def test_subscription_does_not_wait_for_a_lost_node(self):
+        cluster = self.cluster(2)
+        bob = cluster.connect(2, "bob")
+        cluster.transports[1].held.add(2)
+        seq = bob.send(kinds.SUBSCRIBE, "a")
+        cluster.settle(7)
+        self.assertEqual(bob.reply_to(seq).kind, kinds.REPLY)
+
     def test_handler_publication_reaches_all_nodes(self):
         cluster = self.cluster(2)
         bob = cluster.connect(2, "bob")
