@@ -159,24 +159,24 @@ class RejoinTests(SynchronousTestCase):
         await assert_receives(values, [1, 2, 3])
 
     @contextlib.asynccontextmanager
-    async def assert_cut_ends_session(self, victim, pattern):
-        client = await when_available(victim.client)
+    async def assert_cut_is_reported(self, victim, pattern):
+        gaps = []
+        client = await when_available(lambda: victim.client(on_gap=gaps.append))
         await client.subscribe(pattern, lambda event: None)
-        session = client.welcome.session
         with self.cut_off():
             yield
-        await until(lambda: client.welcome.session != session)
+        await until(lambda: gaps)
 
     async def check_pattern_subscriber_is_told_of_a_loss(self, victim, healthy):
-        async with self.assert_cut_ends_session(victim, "b.kept.*"):
+        async with self.assert_cut_is_reported(victim, "b.kept.*"):
             await healthy.publish("b.kept.new", 1, 2, 3, 4)
 
     async def check_loss_to_the_size_limit_is_reported(self, victim, healthy):
-        async with self.assert_cut_ends_session(victim, "a.small.*"):
+        async with self.assert_cut_is_reported(victim, "a.small.*"):
             await healthy.publish("a.small.new", "a" * 1200, "b" * 1200)
 
     async def check_loss_to_the_age_limit_is_reported(self, victim, healthy):
-        async with self.assert_cut_ends_session(victim, "a.brief.*"):
+        async with self.assert_cut_is_reported(victim, "a.brief.*"):
             await healthy.publish("a.brief.new", 1)
             await asyncio.sleep(1.1)
 

@@ -155,22 +155,23 @@ class ContinuityTests(ContinuityCase):
 class PatternTests(ContinuityCase):
     pattern = "*"
 
-    def is_ended(self):
+    def has_notice(self):
         self.all.run(0.5)
         self.offsets()
-        return any(message.kind == kinds.GOODBYE for message in self.got)
+        self.assertNotIn(kinds.GOODBYE, [message.kind for message in self.got])
+        return any(message.get(kinds.SKIPPED) for message in self.got)
 
     def subscribe_device(self):
         device = MqttNode(core=self.all.cores[self.third]).client("device")
         self.all.until(device.receive)
-        device.send_raw(subscribe(1, "+"))
+        device.send_raw(subscribe(1, "+", options=1))
         self.all.until(device.receive)
         return device
 
     def test_jump_is_left_to_a_client_that_sees_it(self):
         self.begin("memory")
         self.overtake()
-        self.assertFalse(self.is_ended())
+        self.assertFalse(self.has_notice())
         self.assertEqual(self.offsets(), [1, 5])
 
     def test_jump_ends_a_session_whose_protocol_has_no_offsets(self):
@@ -180,12 +181,12 @@ class PatternTests(ContinuityCase):
         self.all.run(0.5)
         self.assertTrue(device.ended)
 
-    def test_overtaken_first_publications_end_the_session(self):
+    def test_overtaken_first_publications_are_reported(self):
         self.begin("memory")
         self.subscribe()
         self.all.run(0.1)
         self.change_leader_during_a_stall()
-        self.assertTrue(self.is_ended())
+        self.assertTrue(self.has_notice())
 
     def test_publications_between_two_subscriptions_are_no_gap(self):
         self.begin("memory")
@@ -206,18 +207,18 @@ class PatternTests(ContinuityCase):
         self.publish(self.leader, 1)
         self.all.until(lambda: not slot.store.damage)
 
-    def test_rebuild_ends_the_session(self):
+    def test_rebuild_is_reported(self):
         self.begin("durable")
         self.subscribe()
         self.rebuild()
-        self.assertTrue(self.is_ended())
+        self.assertTrue(self.has_notice())
 
     def test_rebuild_spares_a_pattern_without_durable_channels(self):
         self.pattern = "plain.*"
         self.begin("durable")
         self.subscribe()
         self.rebuild()
-        self.assertFalse(self.is_ended())
+        self.assertFalse(self.has_notice())
 
     def test_absent_client_first_gets_what_was_waiting(self):
         self.begin("durable")
@@ -229,16 +230,16 @@ class PatternTests(ContinuityCase):
         self.all.run(1)
 
         self.ann.connect()
-        self.assertTrue(self.is_ended())
+        self.assertTrue(self.has_notice())
         self.assertEqual(self.offsets(), [1])
 
-    def test_migration_from_a_lagging_node_ends_the_session(self):
+    def test_migration_from_a_lagging_node_is_reported(self):
         self.lag(lambda: self.third)
         self.move(self.second)
-        self.assertTrue(self.is_ended())
+        self.assertTrue(self.has_notice())
 
-    def test_ordinary_migration_keeps_the_session(self):
+    def test_ordinary_migration_is_no_gap(self):
         self.begin("durable")
         self.subscribe()
         self.move(self.second)
-        self.assertFalse(self.is_ended())
+        self.assertFalse(self.has_notice())
