@@ -27,7 +27,7 @@ from relay.core.outbox_confirmation import Confirmation, derive_id, first_error
 from relay.core.permissions import Permissions
 from relay.core.queues.registry import GROUPS
 from relay.core.sessions.internal_session import SEQ, InternalSession, helper_identity
-from relay.errors import RelayError
+from relay.errors import Conflict, RelayError
 from relay.interfaces.records import QueuePut
 from relay.wire import kinds, names
 from relay.wire.audience import UNRESTRICTED
@@ -99,7 +99,11 @@ class GroupQueues:
         result: Confirmation = Deferred()
 
         def stored(put: QueuePut) -> None:
-            result.callback(None if put.error is None else with_unknown_outcome(put.error))
+            # The key covers the content, so a conflict is a repetition from another session of the sender.
+            if put.error is None or isinstance(put.error, Conflict):
+                result.callback(None)
+            else:
+                result.callback(with_unknown_outcome(put.error))
 
         ttl_ms = event.get(kinds.TTL_MS)
         fields: Fields | None = None if ttl_ms is None else {kinds.TTL_MS: ttl_ms}

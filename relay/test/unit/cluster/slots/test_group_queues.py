@@ -162,6 +162,15 @@ class GroupQueueTests(StoredSessionCase):
         self.all.until(lambda: self.bob.ended, 40)
         self.assertEqual(self.bob.receive(), [])
 
+    def test_repetition_from_another_session_is_acknowledged_and_queued_once(self):
+        self.absent_member(1, "ann")
+        for node in (2, 3):
+            sender = self.all.messages.connect(node, "carl")
+            sender.send(kinds.PUBLISH, "t", b"1", idempotency_key="once")
+            (reply,) = self.all.until(lambda sender=sender: sender.inbox)
+            self.assertEqual(reply.kind, kinds.REPLY)
+        self.assertEqual(self.count_queued(), 1)
+
     def test_plugin_waits_for_the_queue(self):
         self.absent_member(1, "ann")
         self.all.partition(2)
