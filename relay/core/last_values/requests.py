@@ -222,8 +222,10 @@ def repeat_last_values(hub: Hub, read_slots: RecoveryLimiter, table: BaseLastVal
         return
     for subscription in list(session.subscriptions.values()):
         channel = subscription.channel
+        if channel.name.startswith("$") or not takes_corrections(session, subscription):
+            continue
         is_recovered = not channel.is_pattern and table.history_kind(channel.name)
-        if takes_corrections(session, subscription) and not is_recovered:
+        if not is_recovered:
             FetchingReplay(hub, read_slots, table, session, subscription).start(lambda: None, call)
 
 

@@ -266,6 +266,20 @@ class ReaderOverlapTests(OverlapContract, SubscriberCase):
         self.arrive_live(body)
 
 
+class RepetitionTests(SubscriberCase):
+    def test_watcher_of_a_user_gets_its_last_values_again(self):
+        store = SharedStore()
+        self.core = reading_core(store)
+        store.values[REALM, DOOR] = self.value(b"closed")
+        ann = self.core.connect("ann")
+        ann.send(kinds.SUBSCRIBE, "$user.ann", {"presence": True})
+        ann.send(kinds.SUBSCRIBE, DOOR, {"retained": True})
+        self.core.pass_time(1)
+        self.core.router.channels.repeat_last_values(ann.connection.session)
+        self.core.pass_time(1)
+        self.assertEqual([event.body for event in ann.receive(kinds.EVENT)], [b"closed"] * 2)
+
+
 class OlderWriteTests(SubscriberCase):
     """A value without an acknowledgement must not replace a newer one from another node."""
 
