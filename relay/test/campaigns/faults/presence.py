@@ -16,6 +16,7 @@ from typing import Any, Final
 from relay.client.aio import Client
 from relay.client.events import Event
 from relay.test.campaigns.faults.clients import patiently
+from relay.test.campaigns.faults.receivers import is_phone
 from relay.test.campaigns.faults.settings import DAY_S
 from relay.test.campaigns.faults.workload import SITES, Workload
 
@@ -42,13 +43,13 @@ class BackEnd:
         self.events: dict[str, dict[str, Any]] = {}
 
     def facts(self) -> set[Fact]:
-        """Return what has been announced and not ended, except for the anonymous sessions of other workloads."""
+        """Return what has been announced and not ended, except for the sessions of other workloads."""
         facts = set()
         for event_id, event in self.events.items():
             kind = event["event"]
             if kind in FACT_FIELDS and f"{event_id}-end" not in self.events:
                 facts.add((kind, *(event.get(field) for field in FACT_FIELDS[kind])))
-        return {fact for fact in facts if all(fact)}
+        return {fact for fact in facts if all(fact) and not is_phone(fact[1])}
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one HTTP connection."""

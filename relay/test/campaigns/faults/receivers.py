@@ -33,6 +33,11 @@ SENDERS_PER_STREAM: Final = 2
 """A second sender keeps publishing while the first waits for a node that does not answer."""
 
 
+def is_phone(user: str) -> bool:
+    """Return whether a user belongs to this workload."""
+    return "-phone-" in user
+
+
 class Receivers(Workload):
     """All names are new in each round."""
 

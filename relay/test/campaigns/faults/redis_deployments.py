@@ -152,7 +152,7 @@ class RedisHistories(RedisCluster):
 
     def settings_for(self, node: FaultNode) -> dict[str, Any]:
         rule = {"pattern": "stream.*", "history": {"kind": "redis", **UNLIMITED}}
-        return {"redis": self._address_for(node), "channels": [rule]}
+        return {"redis": {**self._address_for(node), "wait_replicas": self.wait_replicas}, "channels": [rule]}
 
     async def leader(self) -> int:
         """Return any node, because they share no keys."""
