@@ -15,7 +15,7 @@ class SampleTests(SynchronousTestCase):
         # A busy machine delays a successor, so only the full campaign holds it to the promised time.
         options = create_parser().parse_args(["--hold=0", "--grace=30", *arguments])
         figures = asyncio.run(Campaign(options, deployment).run())
-        self.assertEqual(figures["problems"], [])
+        self.assertEqual(figures["problems"], [], "\n".join(figures["problems"]))
         self.assertTrue(figures["ok"])
         return figures
 
