@@ -40,7 +40,7 @@ log = Logger()
 
 DEPARTURE: Final = "gaps.departure"
 MISSED: Final = "gaps.missed"
-"""Tells the receiver that it may have missed messages of the sender."""
+"""Tells the receiver that it may have missed messages of the sender. Its body is ``has_bypassed_history``."""
 CHECK: Final = "gaps.check"
 """A request that is answered after any ``MISSED`` that is due."""
 UNCOUNTED: Final = "gaps.uncounted"
@@ -64,7 +64,8 @@ class PeerReachability:
     Args:
         wall: Returns the Unix time.
         is_cut_off: Returns whether this process has lost the server or the majority through which it knows its peers.
-        on_gap: Is called when this process may have missed publications.
+        on_gap: Is called when this process may have missed publications, with whether any of them may have bypassed
+            the history of its channel.
         is_mesh: Whether there is no such server or majority, so that both sides of a partition go on as usual.
     """
 
@@ -74,7 +75,7 @@ class PeerReachability:
         clock: IReactorTime,
         wall: Callable[[], float],
         is_cut_off: Callable[[], bool],
-        on_gap: Callable[[], object],
+        on_gap: Callable[[bool], object],
         is_mesh: bool = False,
     ) -> None:
         self._peers = exchange.peers
@@ -95,6 +96,7 @@ class PeerReachability:
         self._ping_all: SharedRequest[bool] = SharedRequest(partial(clock.callLater, 0), self._send_pings)
 
         self.has_published = False
+        self.has_bypassed_history = False
         self._sends_uncounted = False
         self._uncounted_senders: set[NodeId] = set()
 
@@ -106,7 +108,7 @@ class PeerReachability:
 
         exchange.add_peer_callbacks(self._peer_lost, self._peer_ready)
         requests.register(DEPARTURE, NodeId, self._peer_departing)
-        requests.register(MISSED, None, lambda _: self._report_gap())
+        requests.register(MISSED, bool, self._report_gap)
         requests.register(CHECK, None, lambda _: self._tell_of_gaps())
         requests.register(UNCOUNTED, NodeId, self._uncounted_senders.add)
 
@@ -125,7 +127,7 @@ class PeerReachability:
                 del self._lost[node]
                 self._uncounted_senders.discard(node)
                 if lost.is_gap or self._is_mesh:
-                    self._report_gap()
+                    self._report_gap(may_bypass_history=True)
         self.unreachable_count = self.count_unreachable()
         self._tell_of_gaps()
 
@@ -175,7 +177,7 @@ class PeerReachability:
         for peer in self._peers.all:
             if peer.has_missed and not peer.was_unusable:
                 peer.has_missed = False
-                self._requests.notify(peer.node, MISSED, None)
+                self._requests.notify(peer.node, MISSED, self.has_bypassed_history)
 
     # --- this node's own histories ------------------------------------------------------------------------------------
 
@@ -222,10 +224,10 @@ class PeerReachability:
 
     # --- changes of the peers -----------------------------------------------------------------------------------------
 
-    def _report_gap(self) -> None:
+    def _report_gap(self, may_bypass_history: bool) -> None:
         self._mark_incomplete()
         if self._remote_nodes.startup.is_finished:  # Until then, no subscription has been confirmed.
-            self._on_gap()
+            self._on_gap(may_bypass_history)
 
     def _peer_departing(self, node: NodeId) -> None:
         self._mark_incomplete()
@@ -263,7 +265,7 @@ class PeerReachability:
         lost = self._lost.pop(node, None)
         self.unreachable_count = self.count_unreachable()
         if lost is not None and lost.is_gap:
-            self._report_gap()
+            self._report_gap(may_bypass_history=False)  # The peer says so itself, now that it is back.
 
         self._peers.by_node[node].has_missed |= self.has_published
         self._tell_of_gaps()

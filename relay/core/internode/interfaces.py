@@ -117,6 +117,8 @@ class Reachability(Protocol):
     """The result of ``count_unreachable`` at the latest ``poll`` or change of a link, for the per-message path."""
     has_published: bool
     """Set by the core. A peer that links afterwards may have missed a publication."""
+    has_bypassed_history: bool
+    """Set by the core once it has published an event that the history of its channel does not store."""
 
     def count_unreachable(self) -> int:
         """Return how many processes may have clients that a message would miss. It is at least 1 if that is unknown."""

@@ -1,6 +1,9 @@
 """Tells all subscribers of a process that it may have missed publications of the other processes.
 
 The notice waits until the process has caught up, because a client that reads its state earlier would get the old one.
+
+A channel with a history in Redis needs none, because the process fetches what it has missed. For most protocols, a
+notice would end the session, and so cause the loss that it warns of.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from twisted.logger import Logger
 from relay.core.authorization import USER_CHANNEL_PREFIX
 from relay.errors import RelayError
 from relay.util.coroutines import defer_outcome, start_coroutine
+from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -38,11 +42,14 @@ class MissedMessages:
         self._hub = hub
         self._last_values = router.last_values
         self._channels = router.channels
+        self._histories = router.histories
         self._missed_until_ms = 0
+        self._may_bypass_history = False
         self._is_running = False
 
-    def report(self) -> None:
-        """Note that publications may have been missed until now."""
+    def report(self, may_bypass_history: bool) -> None:
+        """Note that publications may have been missed until now, and whether any may be in no history."""
+        self._may_bypass_history |= may_bypass_history
         self._missed_until_ms = int(self._hub.unix_time() * 1000)
         self._hub.gap_notices.is_catching_up = True
         if not self._is_running:
@@ -59,6 +66,7 @@ class MissedMessages:
 
                 sessions = [session for session in self._hub.sessions.values() if self._was_subscribed(session)]
                 notices.is_catching_up = False
+                self._may_bypass_history = False
                 notices.add(sessions)
                 if sessions:
                     log.info(
@@ -94,8 +102,14 @@ class MissedMessages:
     def _was_subscribed(self, session: Session) -> bool:
         until_ms = self._missed_until_ms
         for name, subscription in session.subscriptions.items():
-            if subscription.since <= until_ms and not name.startswith(USER_CHANNEL_PREFIX):  # Presence repairs itself.
+            if subscription.since <= until_ms and not self._repairs_itself(name):
                 return True
         return int(session.started_at * 1000) <= until_ms and bool(
             self._channels.shared_subscriptions.names_of(session)
         )
+
+    def _repairs_itself(self, name: str) -> bool:
+        if name.startswith("$") or is_pattern(name):
+            return name.startswith(USER_CHANNEL_PREFIX)
+        policy = self._histories.policy_for(name)
+        return policy is not None and policy.store_tracks_positions and not self._may_bypass_history

@@ -209,7 +209,7 @@ class ReaderTests(CorrectionContract, SubscriberCase):
         self.store.complete_writes()
 
     def repair(self):
-        MissedMessages(self.core.hub, self.core.router).report()
+        MissedMessages(self.core.hub, self.core.router).report(may_bypass_history=False)
 
     def test_removal_of_a_value_that_arrived_live(self):
         self.commit(self.value(b""))

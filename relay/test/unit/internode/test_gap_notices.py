@@ -1,8 +1,11 @@
 """Tests when subscribers are told that they may have missed messages, and what that is in each protocol."""
 
+from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.config import ChannelHistory, ChannelRule
+from relay.core.channels.channels import without_storing
 from relay.core.sessions.gap_notices import SESSIONS_PER_STEP, STEP_S
 from relay.internode import startup_sync
 from relay.test.support.clusters.migration import MigratingClient
@@ -48,6 +51,30 @@ class ClusterCase(SynchronousTestCase):
     def notices_of(self, client):
         self.cluster.settle(LONG_S)
         return count_notices(client)
+
+
+class RedisHistoryTests(ClusterCase):
+    """``news`` has a history whose store, like Redis's, fetches what the node has missed."""
+
+    def setUp(self):
+        super().setUp()
+        rule = ChannelRule(pattern="news", history=ChannelHistory())
+        for core in self.cluster.cores.values():
+            core.hub.reconfigure(structs.replace(core.hub.config, channels=(rule,)))
+            core.router.histories.policy_for("news").store_tracks_positions = True
+
+    def test_only_other_subscriptions_get_a_notice(self):
+        others = [self.subscribe("cat", name) for name in ("*", "weather")]
+        self.interrupt()
+        self.assertEqual([self.notices_of(client) for client in (self.ann, *others)], [0, 1, 1])
+
+    def test_event_that_skips_the_history_needs_a_notice(self):
+        core = self.cluster.cores[2]
+        event = without_storing(core.hub.channel_rule("news"), Message(kinds.PUBLISH, "news", b"x"))
+        self.cluster.partition(2)
+        core.router.channels.publish_in_realm("default", event)
+        self.interrupt()
+        self.assertEqual(self.notices_of(self.ann), 1)
 
 
 class FaultTests(ClusterCase):
