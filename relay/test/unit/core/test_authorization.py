@@ -213,7 +213,7 @@ class ChosenReceiverTests(SynchronousTestCase):
 
     def publish_to_bob(self, client):
         fields = {kinds.AUDIENCE: lambda session: session.user == "bob"}
-        client.connection.receive(Message(kinds.PUBLISH, "news", b"private", flags=kinds.RETAINED, fields=fields))
+        client.connection.receive(Message(kinds.PUBLISH, "news", b"private", fields=fields))
 
     def core(self, kind):
         return Core(Config(channels=(ChannelRule(pattern="news", history=ChannelHistory(kind=kind)),)))
