@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Coroutine, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
@@ -137,7 +138,7 @@ class Feed:
     """The log of one pattern, and its state.
 
     Attributes:
-        viewers: The number of views that use it.
+        viewers: The number of views that use it, by their owner.
         waiting: The functions to call once, at the next change of the log or of its being current.
         has_loaded: Whether the log has had all values at least once.
         is_outdated: Whether the values have to be loaded, or loaded again.
@@ -149,7 +150,7 @@ class Feed:
         self.realm = realm
         self.pattern = pattern
         self.log = values
-        self.viewers = 0
+        self.viewers: Counter[str] = Counter()
         self.waiting: dict[Callable[[], None], None] = {}
         self.has_loaded = False
         self.is_outdated = True
@@ -182,15 +183,23 @@ class LastValueFeeds:
 
     # --- viewers --------------------------------------------------------------------------------------------------
 
-    def acquire(self, realm: str, pattern: str) -> Feed:
-        """Return a pattern's feed for one more viewer, who must ``release`` it. Raises ``LimitExceeded``."""
-        feed = self._feeds.get((realm, pattern)) or self._create(realm, pattern)
-        feed.viewers += 1
+    def acquire(self, realm: str, pattern: str, owner: str) -> Feed:
+        """Return a pattern's feed for one more view, which must ``release`` it. Raises ``LimitExceeded``.
+
+        Args:
+            owner: The view's user, or the session of a guest.
+        """
+        feed = self._feeds.get((realm, pattern))
+        if feed is None:
+            return self._create(realm, pattern, owner)
+        feed.viewers[owner] += 1
         return feed
 
-    def release(self, feed: Feed) -> None:
-        """Remove a viewer, and the feed with its last one."""
-        feed.viewers -= 1
+    def release(self, feed: Feed, owner: str) -> None:
+        """Remove a view, and the feed with its last one."""
+        feed.viewers[owner] -= 1
+        if not feed.viewers[owner]:
+            del feed.viewers[owner]
         if not feed.viewers:
             self._close(feed)
 
@@ -213,13 +222,34 @@ class LastValueFeeds:
     def _is_fresh(self) -> bool:
         return self._hub.clock.seconds() < self._confirmed_s + FRESH_S
 
-    def _create(self, realm: str, pattern: str) -> Feed:
-        if self.bytes + FEED_BYTES > self._hub.config.last_values.bytes_max:
+    def _make_room(self, size: int, realm: str, owners: Collection[str]) -> bool:
+        """Close the feeds of others until ``size`` more bytes fit. Return False if that would be unfair.
+
+        A feed may grow at the expense of those who hold more. Feeds with the same viewers are weighed together, so one
+        user's many small views add up, and nobody loses a view for sharing it with such a user.
+
+        Args:
+            owners: The viewers of the feed that needs the room.
+        """
+        while self.bytes + size > self._hub.config.last_values.bytes_max:
+            holdings: dict[tuple[str, frozenset[str]], list[Feed]] = {}
+            for feed in self._feeds.values():
+                holdings.setdefault((feed.realm, frozenset(feed.viewers)), []).append(feed)
+            own = holdings.pop((realm, frozenset(owners)), [])
+            heaviest = max(holdings.values(), key=_size_of, default=[])
+            if _size_of(heaviest) <= _size_of(own) + size:
+                return False
+            self._close(max(heaviest, key=lambda feed: feed.log.bytes))
+        return True
+
+    def _create(self, realm: str, pattern: str, owner: str) -> Feed:
+        if not self._make_room(FEED_BYTES, realm, (owner,)):
             raise errors.LimitExceeded(NO_SPACE)
         if not self._feeds:
             self._table.on_committed.append(self._table_changed)
         values = LastValueLog(owns_events=not self._table.is_in_memory)
         feed = self._feeds[realm, pattern] = Feed(realm, pattern, values)
+        feed.viewers[owner] = 1  # Before the load, which may have to make room on the owner's behalf.
         self._patterns.add(pattern, feed)
         self.bytes += FEED_BYTES
 
@@ -280,7 +310,7 @@ class LastValueFeeds:
         feed.log.put(entry, now_ms)
         self.bytes += feed.log.bytes - size
 
-        if feed.log.bytes > size and self.bytes > self._hub.config.last_values.bytes_max:
+        if feed.log.bytes > size and not self._make_room(0, feed.realm, feed.viewers):
             self._close(feed)
         elif feed.log.head != head and feed.has_loaded:
             self._wake(feed)
@@ -371,6 +401,10 @@ class LastValueFeeds:
         for name in unseen - changed:
             self._record(feed, LastValueEntry(feed.realm, name), self._now_ms())
         feed.has_loaded = True
+
+
+def _size_of(feeds: list[Feed]) -> int:
+    return sum(FEED_BYTES + feed.log.bytes for feed in feeds)
 
 
 def _call_each(functions: list[Callable[[], None]]) -> Job:

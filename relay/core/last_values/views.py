@@ -54,6 +54,10 @@ def continues_view(message: Message) -> bool:
     return bool(options.view) and not options.open
 
 
+def _owner_of(session: Session) -> str:
+    return session.identity.owner or session.id
+
+
 class Position(NamedTuple):
     """What a viewer has. A cursor is the view's key and these three numbers, separated by dots.
 
@@ -78,7 +82,19 @@ class Request(NamedTuple):
 class View(TimerEntry):
     """One view of a session. Its deadline is that of its waiting request, or else the end of its idle time."""
 
-    __slots__ = ("_asked_s", "_feeds", "_hub", "_key", "_position", "_request", "_session", "_views", "access", "feed")
+    __slots__ = (
+        "_asked_s",
+        "_feeds",
+        "_hub",
+        "_key",
+        "_owner",
+        "_position",
+        "_request",
+        "_session",
+        "_views",
+        "access",
+        "feed",
+    )
 
     def __init__(self, views: LastValueViews, session: Session, feed: Feed, access: ViewAccess) -> None:
         super().__init__()
@@ -88,6 +104,7 @@ class View(TimerEntry):
         self._feeds = views.feeds
         self._hub = session.hub
         self._session = session
+        self._owner = _owner_of(session)
         self._key = os.urandom(8).hex()
         self._request: Request | None = None
         self._position: Position | None = None
@@ -106,7 +123,7 @@ class View(TimerEntry):
         """Release everything. Call this only through ``LastValueViews``."""
         self._fail(errors.NotFound("the view has been closed"))
         self.cancel()
-        self._feeds.release(self.feed)
+        self._feeds.release(self.feed, self._owner)
 
     def expire(self) -> None:
         """Answer the waiting request, or close the view if there is none."""
@@ -302,7 +319,7 @@ class LastValueViews:
             if old is not None:
                 self.remove(session, old)
             self._check_limits(session, pattern)
-        view = View(self, session, self.feeds.acquire(session.realm.name, pattern), access)
+        view = View(self, session, self.feeds.acquire(session.realm.name, pattern, _owner_of(session)), access)
         if old is not None:
             self.remove(session, old)  # Only now, so that a feed which both use is not loaded again.
         self._by_session.setdefault(session, {})[number] = view

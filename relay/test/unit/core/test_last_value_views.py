@@ -359,6 +359,28 @@ class LimitTests(ViewCase):
         self.open()
         self.assertEqual(Viewer(self.bob, "t.*", 2).open(), "limit")
 
+    def fill_memory_with_the_views_of_eve(self):
+        """Return her views. Each is smaller than the others' will be."""
+        self.retain("e.a.a", b"1")
+        eve = self.core.connect("eve")
+        views = [Viewer(eve, pattern, number) for number, pattern in enumerate(("e.*.*", "e.a.*", "e.*.a", "e.**"), 1)]
+        self.assertEqual([view.open() for view in views], ["ok"] * 4)
+        self.configure("last_values", bytes_max=self.feeds.bytes)
+        return views
+
+    def test_views_of_one_user_do_not_end_those_of_another(self):
+        viewer = self.open()
+        views = self.fill_memory_with_the_views_of_eve()
+        for name in "abc":
+            self.retain(f"s.{name}", b"1")
+        self.assertEqual((viewer.ask(), viewer.page), ("ok", ["s.a", "s.b", "s.c"]))
+        self.assertEqual(sorted(view.ask() for view in views), ["limit", "waiting", "waiting", "waiting"])
+
+    def test_views_of_one_user_leave_room_for_a_new_viewer(self):
+        views = self.fill_memory_with_the_views_of_eve()
+        self.assertEqual(Viewer(views[0].client, "e.b.*", 5).open(), "limit")
+        self.assertEqual(Viewer(self.bob, "s.*").open(), "ok")
+
     def test_view_that_outgrows_the_memory_ends(self):
         self.configure("last_values", bytes_max=FEED_BYTES + ENTRY_BYTES)
         viewer = self.open()
