@@ -231,8 +231,15 @@ def read_needs_approval(session: Session, action: ReadAction, channel: str) -> b
 
 def pending_approvals(session: Session, identity: Identity) -> list[str]:
     """Return the subscriptions that a hook must approve before a client with ``identity`` continues the session."""
-    pending = [name for name, grant in (session.grants or {}).items() if grant.is_pending and _is_one_channel(name)]
-    return [name for name in pending if login_allows(identity, name) and needs_approval(session, identity, name)]
+    return [name for name in session.grants or () if awaits_approval(session, identity, name)]
+
+
+def awaits_approval(session: Session, identity: Identity, name: str) -> bool:
+    """Return whether ``name`` is one of the ``pending_approvals``."""
+    grant = grant_of(session, name)
+    if grant is None or not grant.is_pending or not _is_one_channel(name):
+        return False
+    return login_allows(identity, name) and needs_approval(session, identity, name)
 
 
 def _is_one_channel(name: str) -> bool:

@@ -17,12 +17,14 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec import structs
+from twisted.internet.task import deferLater
 
 from relay import errors
 from relay.core.authorization import subscription_request
 from relay.core.channel_access import (
     ReadAction,
     authorize_read,
+    awaits_approval,
     guard_of,
     http_hook_decides,
     needs_approval,
@@ -44,6 +46,8 @@ if TYPE_CHECKING:
 AskOverHttp = Callable[["Session", str, "Identity", "IPeer | None", bytes], Awaitable[HookResponse]]
 """Asks the subscribe hook about a session, a channel, a login, its connection and the client's data for the hook."""
 
+APPROVALS_PER_TURN: Final = 100
+"""A hook that answers at once must not keep the reactor from other clients."""
 READ_ACTIONS: Final[dict[int, ReadAction]] = {
     kinds.HISTORY: "history",
     kinds.PRESENCE: "presence",
@@ -58,6 +62,8 @@ class ReadApprovals:
 
     def __init__(self, ask_over_http: AskOverHttp) -> None:
         self._ask_over_http = ask_over_http
+        self._refusals: dict[Session, dict[str, errors.RelayError]] = {}
+        """The subscriptions that were refused in a running pass of ``settle``, and that end with it."""
 
     def _selects_route(self, kind: int, name: str) -> bool:
         """Return False, because no publication, push or call needs an approval. See ``relay.hooks``."""
@@ -81,24 +87,47 @@ class ReadApprovals:
         Raises:
             Unavailable: If a hook fails. The answers so far are kept for the client's next attempt.
         """
-
-        def still_pending() -> list[str]:
-            # Meanwhile, the session can end or start to migrate, and another connection can settle a subscription.
-            if session.ended or session.migration is not None:
-                raise errors.Unavailable("the session ended or moved while its subscriptions were checked; reconnect")
-            return pending_approvals(session, identity)
-
-        while pending := still_pending():
-            name = pending[0]
+        _check_is_here(session)
+        while pending := pending_approvals(session, identity):
             try:
-                approval = await self._ask(session, "subscribe", subscription_request(name).name, identity, peer)
-                if name in still_pending():
-                    channels.confirm(session, name, approval)
-            except errors.RelayError as error:
-                if error.temporary:
-                    raise errors.Unavailable(f"the subscription to {name} could not be checked: {error}") from None
-                if name in still_pending():
-                    channels.revoke(session, name, errors.Denied(str(error)))
+                for count, name in enumerate(pending, start=1):
+                    await self._settle_one(channels, session, identity, peer, name)
+                    if count % APPROVALS_PER_TURN == 0:
+                        await deferLater(session.hub.clock, 0)
+            finally:
+                # These end together, because each ending has to search the session's buffer.
+                refusals = self._refusals.pop(session, {})
+                if _is_here(session):
+                    current = {
+                        name: error for name, error in refusals.items() if awaits_approval(session, identity, name)
+                    }
+                    channels.revoke_all(session, current)
+            _check_is_here(session)
+
+    async def _settle_one(
+        self,
+        channels: Channels,
+        session: Session,
+        identity: Identity,
+        peer: IPeer,
+        name: str,
+    ) -> None:
+        """Confirm a subscription, or record its refusal. Another connection may settle it during any wait."""
+        _check_is_here(session)
+        if not self._is_undecided(session, identity, name):
+            return
+        try:
+            approval = await self._ask(session, "subscribe", subscription_request(name).name, identity, peer)
+            _check_is_here(session)
+            if self._is_undecided(session, identity, name):
+                channels.confirm(session, name, approval)
+        except errors.RelayError as error:
+            if error.temporary:
+                raise errors.Unavailable(f"the subscription to {name} could not be checked: {error}") from None
+            self._refusals.setdefault(session, {})[name] = errors.Denied(str(error))
+
+    def _is_undecided(self, session: Session, identity: Identity, name: str) -> bool:
+        return name not in self._refusals.get(session, ()) and awaits_approval(session, identity, name)
 
     async def _check_subscription(self, session: Session, message: Message) -> Message | None:
         name = message.name
@@ -172,6 +201,15 @@ class _ReturningSession:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._session, name)
+
+
+def _is_here(session: Session) -> bool:
+    return not session.ended and session.migration is None
+
+
+def _check_is_here(session: Session) -> None:
+    if not _is_here(session):
+        raise errors.Unavailable("the session ended or moved while its subscriptions were checked; reconnect")
 
 
 def _with_login(session: Session, identity: Identity, peer: IPeer | None) -> Session:

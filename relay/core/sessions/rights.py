@@ -308,6 +308,7 @@ class SessionRights:
             return  # Its grants and rooms may not have arrived. It is reviewed when they have.
         channels = self._router.channels
         configured = self._sessions.server_subscriptions(session)
+        refusals: dict[str, errors.RelayError] = {}
         for name in channels.names_of(session):
             grant = grant_of(session, name)
             if name in configured and (grant is None or grant.token is None):
@@ -318,7 +319,8 @@ class SessionRights:
             try:
                 self._recheck_subscription(session, name, grant)
             except (errors.Denied, errors.Expired) as error:
-                channels.revoke(session, name, error)
+                refusals[name] = error.with_traceback(None)
+        channels.revoke_all(session, refusals)
 
     def _recheck_subscription(self, session: Session, name: str, grant: SubscriptionGrant | None) -> None:
         """Bring a subscription's grant up to date, or raise the error with which the subscription ends."""

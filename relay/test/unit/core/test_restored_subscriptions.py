@@ -8,8 +8,9 @@ import json
 import attrs
 import msgspec
 
+from relay.core import channel_access
 from relay.core.authorization import session_may
-from relay.core.channel_access import NO_PERMISSIONS, SubscriptionGrant
+from relay.core.channel_access import NO_PERMISSIONS, SubscriptionGrant, grant_of
 from relay.core.sessions.migration import outgoing
 from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.errors import Denied
@@ -208,6 +209,32 @@ class RecordedReasonTests(RestartCase):
         self.downgrade_record()
         self.restart()
         self.assertEqual(self.subscriptions(), {"alerts", "news"})
+
+
+class ManySubscriptionsTests(RestartCase):
+    def checks_for_return_with(self, count):
+        """Return how often a subscription is examined when a session returns to a hook that refuses every other one."""
+        self.setUp()
+        self.restart(http_hooks=[])
+        self.store_session(*(f"private/{number}" for number in range(count)))
+        self.restart()
+        examined = []
+
+        def counting_grant_of(session, name):
+            examined.append(name)
+            return grant_of(session, name)
+
+        patch = self.patch(channel_access, "grant_of", counting_grant_of)
+        self.log_in()
+        for number in range(count):
+            self.node.respond(403 if number % 2 else 200)
+        patch.restore()
+        self.publish("private/0", "private/1")
+        self.assert_continues_with("private/0")
+        return len(examined)
+
+    def test_work_grows_with_the_number_of_subscriptions(self):
+        self.assertLess(self.checks_for_return_with(80), 5 * self.checks_for_return_with(20))
 
 
 class NewHookTests(RestartCase):
