@@ -23,6 +23,7 @@ from relay.core.last_values.copies import RETRY_S_MIN, TablePart, wait_for_deliv
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces.records import LastValue
 from relay.interfaces.slot_commands import SetLastValues, ValueRow
+from relay.store.sqlite.replica.store import REBUILDING
 from relay.util.coroutines import defer_outcome, start_coroutine
 
 if TYPE_CHECKING:
@@ -286,5 +287,5 @@ async def _catch_up(slot: SlotGroup) -> None:
 async def _read(slot: SlotGroup) -> Sequence[LastValue]:
     values: Sequence[LastValue] = await defer_outcome(slot.store.last_values.read)
     if slot.store.damage:
-        raise Unavailable(slot.store.damage)
+        raise Unavailable(REBUILDING)
     return values

@@ -35,9 +35,8 @@ class FreeSpace:
         disk_full_error: The error message with which all new data is rejected while the disk is full, or "".
     """
 
-    def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:
+    def __init__(self, connection: sqlite3.Connection, file_bytes_max: int) -> None:
         self._connection = connection
-        self._path = path
         self._file_bytes_max = file_bytes_max
         self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
         self._transactions_since_measured = 0
@@ -82,5 +81,5 @@ class FreeSpace:
         if self.disk_full_error:
             return self.disk_full_error
         if self.bytes < size:
-            return f"the store is full: {self._path} is at its limit of {self._file_bytes_max} bytes"
+            return f"the store is full: it is at its limit of {self._file_bytes_max} bytes (store.file_bytes_max)"
         return ""

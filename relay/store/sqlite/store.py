@@ -337,7 +337,7 @@ class SqliteStore:
         full = self.writer.disk_full_error
         if full and not self._full_logged:
             self._full_logged = True
-            log.error("{full}; new data is rejected until space is freed", full=full)
+            log.error("{path}: {full}; new data is rejected until space is freed", path=self.path, full=full)
 
     def complete_reads(self, reads: Sequence[ReadOp]) -> None:
         """Report the results of finished read operations to their callers."""

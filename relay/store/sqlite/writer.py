@@ -91,7 +91,7 @@ class SqliteWriter:
         self.quota = StorageQuota(0, options.realm_bytes_max)
         self.row_cache = RowCache(connection, self.quota, random_bytes)
         self.keys = self.keys_class(connection, options.keys_max, age_clock)
-        self.free_space = self.free_space_class(connection, path, options.file_bytes_max)
+        self.free_space = self.free_space_class(connection, options.file_bytes_max)
         self.channels = ChannelWriter(connection, self.row_cache, self.keys, self.free_space, options, age_clock)
         self.queues = QueueWriter(connection, self.row_cache, self.keys, self.free_space, options)
         self.trimmer = Trimmer(connection, self.row_cache, self.channels, self.keys, options, age_clock)
@@ -127,7 +127,7 @@ class SqliteWriter:
             if not is_busy(error):
                 raise StoreFailed(f"{self._path}: {error}") from error
             for op in ops:
-                op.fail(Unavailable(f"{self._path} is in use by another program"))
+                op.fail(Unavailable("the store's file is in use by another program"))
 
     def _retry_on_full_disk(self, ops: Sequence[Op]) -> sqlite3.Error | None:
         """Run ``ops`` again while rejecting new data, because operations that free space may still succeed.
@@ -135,7 +135,7 @@ class SqliteWriter:
         Return the error if the transaction fails for any reason other than the full disk.
         """
         self.counters.disk_full_errors += 1
-        self.disk_full_error = f"the store is full: the disk of {self._path} is full"
+        self.disk_full_error = "the store is full: its disk has no free space"
         self.trimmer.cancel_tasks()
         if not ops:
             return None

@@ -288,7 +288,7 @@ class SqliteReplica(SqliteStore):
         if writer.disk_full_error or not size:  # a command that adds nothing may free space
             return writer.disk_full_error
         if writer.free_space.bytes < size:
-            return f"the store is full: {self.path} is at its limit of {limits.file_bytes_max} bytes"
+            return f"the store is full: it is at its limit of {limits.file_bytes_max} bytes (store.file_bytes_max)"
 
         used = writer.quota.realms.get(realm, 0)
         if limits.realm_bytes_max and used + size > limits.realm_bytes_max:
@@ -329,7 +329,7 @@ class SqliteReplica(SqliteStore):
         """
         full = self.writer.disk_full_error
         if full and not self._full_logged:
-            log.error("{full}", full=full)
+            log.error("{path}: {full}", path=self.path, full=full)
         self._full_logged = bool(full)
         if full:
             self._release_reads()

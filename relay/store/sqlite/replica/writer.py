@@ -147,8 +147,8 @@ class UnlimitedSpace(FreeSpace):
     Instead, a node checks the estimated free space (``bytes``) before it proposes a command.
     """
 
-    def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:
-        super().__init__(connection, path, file_bytes_max)
+    def __init__(self, connection: sqlite3.Connection, file_bytes_max: int) -> None:
+        super().__init__(connection, file_bytes_max)
         connection.execute(f"PRAGMA max_page_count = {PAGES_MAX}")
 
     def refusal_for(self, size: int) -> str:
@@ -387,9 +387,7 @@ class ReplicaWriter(SqliteWriter):
 
             if is_full(error, self._path):
                 self.counters.disk_full_errors += 1
-                self.disk_full_error = (
-                    f"the disk of {self._path} is full: this node applies no new entries until space is freed"
-                )
+                self.disk_full_error = "the store's disk is full: this node applies no new entries until space is freed"
             elif not is_busy(error):
                 raise StoreFailed(f"{self._path}: {error}") from error
 

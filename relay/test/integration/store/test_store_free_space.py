@@ -76,7 +76,7 @@ class RoomTests(SynchronousTestCase):
     def test_disk_quota_refuses_writes_until_freed(self) -> None:
         self.assertEqual(self.publish(10), "1 NoneType None")
         with self.failing_writes("EDQUOT", "-wal", ".room"):
-            self.assertRegex(self.publish(10), "^0 Full the store is full: the disk of .* is full$")
+            self.assertEqual(self.publish(10), "0 Full the store is full: its disk has no free space")
         self.assertEqual(self.publish(10), "2 NoneType None")
         self.assertNotIn("relay.db.room", os.listdir(os.path.dirname(self.path)))
 
