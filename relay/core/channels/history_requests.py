@@ -71,13 +71,14 @@ class HistoryRequestHandler:
             raise errors.LimitExceeded(f"at most {limits.tags_max} tags are allowed (history.tags_max)")
 
         self._in_flight[session] = in_flight + 1
+        is_search = bool(options.tags and options.limit)
         query = HistoryQuery(
             session.realm.name,
             name,
             after=options.after,
             before=options.before,
             since_ms=options.since_time,
-            limit=min(options.limit, limits.page_messages_max),
+            limit=limits.page_messages_max if is_search else min(options.limit, limits.page_messages_max),
             bytes_max=limits.page_bytes_max,
             backwards=options.backwards,
         )
@@ -125,6 +126,8 @@ class HistoryRequestHandler:
         if options.epoch in valid_epochs:
             tags = tuple((options.tags or {}).items())
             now_ms = int(self._hub.unix_time() * 1000)
+            cursor = next_cursor(query, page)
+            sent = 0
             for publication in page.publications:
                 event = event_of(publication, page.epoch, now_ms)
                 if tags and not has_tags(event, tags):
@@ -133,7 +136,11 @@ class HistoryRequestHandler:
                 event.seq = seq
                 event.flags |= kinds.MORE
                 self._hub.replay(session, event)
-            end = msgspec.structs.replace(end, next=next_cursor(query, page))
+                sent += 1
+                if sent == options.limit and publication is not page.publications[-1]:
+                    cursor = publication.offset
+                    break
+            end = msgspec.structs.replace(end, next=cursor)
         session.send(write(kinds.REPLY, end, seq), ahead=True)
 
 
