@@ -52,6 +52,7 @@ from relay.wire._handler_errors import keep_outcome
 from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgpack_reply
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys
 from relay.wire.message import Message
+from relay.wire.size_limits import describe_fault
 from relay.wire.typed import protobuf_bodies
 from relay.wire.typed.pydantic_bodies import Validator, find_validator
 from relay.wire.typed.results.shapes import shape_of
@@ -327,7 +328,7 @@ class ArgumentDecoder:
             if codec == kinds.WAMP:
                 return self._decode_wamp(body)
         except _DECODE_ERRORS as error:
-            raise BadBody(f"the body does not fit the handler: {error}") from None
+            raise BadBody(f"the body does not fit the handler: {describe_fault(error)}") from None
         if self._has_several_parameters:
             raise BadBody("the body must be a json or msgpack object")
         try:

@@ -14,6 +14,7 @@ import msgspec
 from relay import errors
 from relay.util.stdlib_tls import create_tls_context
 from relay.wire.bodies import encode_custom
+from relay.wire.size_limits import describe_fault
 from relay.wire.typed.skipped_serializers import check_dataclasses
 
 IDLE_S_MAX: Final = 4.0
@@ -190,7 +191,7 @@ def encode_request(fields: dict[str, Any]) -> bytes:
     try:
         return msgspec.json.encode(fields, enc_hook=_encode_custom)
     except (TypeError, ValueError, RecursionError) as error:
-        raise errors.BadBody(f"the message cannot be written as JSON: {error}") from None
+        raise errors.BadBody(f"the message cannot be written as JSON: {describe_fault(error)}") from None
 
 
 def is_text(value: object) -> bool:

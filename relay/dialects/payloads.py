@@ -8,6 +8,7 @@ import msgspec
 
 from relay.errors import BadBody
 from relay.wire import kinds
+from relay.wire.size_limits import describe_fault
 
 
 class _LastValidJson:
@@ -36,7 +37,7 @@ def require_json(body: bytes) -> bytes:
         if not body.isascii():
             body.decode()
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadBody(f"json body: {error}") from None
+        raise BadBody(f"json body: {describe_fault(error)}") from None
     return body
 
 

@@ -14,6 +14,7 @@ import msgspec
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys, decode_untyped_msgpack
+from relay.wire.size_limits import describe_fault
 from relay.wire.typed import protobuf_bodies, pydantic_bodies
 from relay.wire.typed.skipped_serializers import check_dataclasses
 
@@ -81,7 +82,7 @@ def encode_body(value: Any, codec: int) -> bytes:
         if codec in (kinds.PROTOBUF, kinds.RAW) and protobuf_bodies.is_message(value):
             return protobuf_bodies.serialize(value)
     except _ERRORS as error:
-        raise BadBody(f"the body cannot be written as {kinds.CODECS[codec]}: {error}") from None
+        raise BadBody(f"the body cannot be written as {kinds.CODECS[codec]}: {describe_fault(error)}") from None
     raise BadBody(f"a {type(value).__name__} cannot be written as {kinds.CODECS.get(codec, f'codec {codec}')}")
 
 
@@ -115,7 +116,7 @@ def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
         if codec == kinds.RAW:
             return body if type in (Any, bytes) else convert_value(body, type)
     except _ERRORS as error:
-        raise BadBody(f"{kinds.CODECS[codec]} body: {error}") from None
+        raise BadBody(f"{kinds.CODECS[codec]} body: {describe_fault(error)}") from None
     raise BadBody(f"relay cannot read a body in {kinds.CODECS.get(codec, f'codec {codec}')}")
 
 

@@ -108,7 +108,10 @@ def read(data: bytes) -> Message:
         elif number == SEQ:
             message.seq = value
 
-    _check_frame(message, body_count, len(data))
+    _check_frame(message, body_count)
+    if len(data) > NAME_BYTES_MAX and len(message.name.encode()) > NAME_BYTES_MAX:
+        message.name = ""
+        fields[kinds.REFUSE] = f"the name has more than {NAME_BYTES_MAX} bytes"
     if fields:
         message.fields = fields
     if len(data) > _SHORT_FRAME_BYTES or not _VALIDATED_FIELDS.isdisjoint(fields):
@@ -121,15 +124,13 @@ def read(data: bytes) -> Message:
     return message
 
 
-def _check_frame(message: Message, body_count: int, size: int) -> None:
+def _check_frame(message: Message, body_count: int) -> None:
     if not 0 < message.kind < 256:
         raise RemoteProtocolError("a frame without a kind")
     if not 0 <= message.codec < 256:
         raise RemoteProtocolError("a codec is a number below 256")
     if body_count > 1:
         raise RemoteProtocolError("give only one of body, text and data")
-    if size > NAME_BYTES_MAX and len(message.name.encode()) > NAME_BYTES_MAX:
-        raise RemoteProtocolError(f"the name has more than {NAME_BYTES_MAX} bytes")
 
 
 def _convert_field(number: int, value: Any) -> Any:

@@ -28,6 +28,7 @@ from relay.wire.control import SubscribeOptions as SubscribeOptions
 from relay.wire.control import UserPresence as UserPresence
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
 from relay.wire.message import Message
+from relay.wire.size_limits import describe_fault
 
 _EMPTY_MSGPACK_MAP = b"\x80"
 
@@ -236,7 +237,7 @@ def read[Body](message: Message, type_: type[Body]) -> Body:
         if message.codec == kinds.JSON or not body:
             return msgspec.json.decode(body or b"{}", type=type_)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadBody(f"body of {kinds.KINDS.get(message.kind, message.kind)}: {error}") from None
+        raise BadBody(f"body of {kinds.KINDS.get(message.kind, message.kind)}: {describe_fault(error)}") from None
     raise BadBody(f"body of {kinds.KINDS.get(message.kind, message.kind)}: json or msgpack expected")
 
 

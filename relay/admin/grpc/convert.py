@@ -21,6 +21,7 @@ from msgspec import UNSET, Raw, inspect
 from relay.admin.grpc.schema import LIST, fields_of, type_of, unwrap_type
 from relay.errors import BadBody
 from relay.wire.protobuf import GeneratedClasses
+from relay.wire.size_limits import describe_fault
 
 Plain = dict[str, Any]
 Converter = Callable[[Any], Any]
@@ -167,4 +168,4 @@ def _validate_json(name: str, text: str) -> Raw:
         return msgspec.json.decode(text, type=Raw)
     except (msgspec.DecodeError, RecursionError) as error:
         hint = "; put plain text in the field text" if name == "body" else ""
-        raise BadBody(f"{name} is not JSON text: {error}{hint}") from None
+        raise BadBody(f"{name} is not JSON text: {describe_fault(error)}{hint}") from None

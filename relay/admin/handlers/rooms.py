@@ -13,6 +13,7 @@ from relay.admin.schema import rooms as schema
 from relay.core.authorization import is_allowed, require
 from relay.core.rooms.messages import BackendCall, CloseRequest
 from relay.wire.rooms import JoinCriteria, Properties
+from relay.wire.size_limits import describe_fault
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -90,7 +91,7 @@ class RoomOperations:
         try:
             encoded = msgspec.json.encode(arguments)
         except (TypeError, ValueError, RecursionError) as error:
-            raise errors.BadBody(f"arguments must be JSON values: {error}") from None
+            raise errors.BadBody(f"arguments must be JSON values: {describe_fault(error)}") from None
         if len(encoded) > bytes_max:
             raise errors.LimitExceeded(f"arguments may have at most {bytes_max} bytes (rooms.request_bytes_max)")
         return encoded
@@ -107,7 +108,9 @@ class RoomOperations:
             properties = msgspec.json.decode(msgspec.json.encode(values), type=Properties)
             size = len(msgspec.msgpack.encode(properties))
         except (msgspec.ValidationError, TypeError, OverflowError, RecursionError) as error:
-            raise errors.BadBody(f"properties must be strings, 64-bit numbers, Booleans or null: {error}") from None
+            raise errors.BadBody(
+                f"properties must be strings, 64-bit numbers, Booleans or null: {describe_fault(error)}"
+            ) from None
         if size > bytes_max:
             raise errors.LimitExceeded(f"properties may have at most {bytes_max} bytes (rooms.request_bytes_max)")
         return properties

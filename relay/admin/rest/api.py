@@ -41,6 +41,7 @@ from relay.http.site import Route, ShortcutRoute
 from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
+from relay.wire.size_limits import describe_fault
 from relay.wire.spelling import closest_name
 
 PREFIX: Final = "/api/v1/"
@@ -173,7 +174,9 @@ class RestApi:
         except msgspec.ValidationError as error:
             return problems.from_validation_error(error, operation.request)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise HttpError(400, f"the body is not {'MessagePack' if is_msgpack else 'JSON'}: {error}") from None
+            raise HttpError(
+                400, f"the body is not {'MessagePack' if is_msgpack else 'JSON'}: {describe_fault(error)}"
+            ) from None
         except errors.RelayError as error:
             return problems.from_error(error)
 

@@ -37,6 +37,7 @@ from relay.node.core import CoreService
 from relay.node.listeners import ListenersService
 from relay.node.service import NodeServices
 from relay.wire import kinds, names
+from relay.wire.size_limits import describe_fault
 
 if TYPE_CHECKING:
     from relay.redis.users import RedisUserDirectory
@@ -303,7 +304,7 @@ async def _serve(context: CableContext, request: Request) -> Response:
     try:
         result = await _dispatch(CableApi(context, caller), request, data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise HttpError(HTTPStatus.BAD_REQUEST, f"the request cannot be read: {error}") from None
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"the request cannot be read: {describe_fault(error)}") from None
     except errors.RelayError as error:
         problem = problems.problem_of(error)
         if problem.status == HTTPStatus.UNPROCESSABLE_ENTITY:

@@ -49,6 +49,7 @@ from relay.http.request import Request
 from relay.http.site import Route, ShortcutResult, ShortcutRoute
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
+from relay.wire.size_limits import describe_fault
 
 if TYPE_CHECKING:
     from relay.admin.schema.channels import MessageShown
@@ -188,7 +189,7 @@ class CentrifugoMethods:
         except ApiError as fault:
             return {"error": codes.error(fault.code, str(fault))}
         except DECODE_ERRORS as error:
-            return {"error": codes.error(codes.BAD_REQUEST, f"{method}: {error}")}
+            return {"error": codes.error(codes.BAD_REQUEST, f"{method}: {describe_fault(error)}")}
         except errors.RelayError as error:
             return {"error": _convert_error(errors.number_of(error), str(error))}
 
@@ -217,7 +218,7 @@ class CentrifugoMethods:
             targets = params.channels if method == "broadcast" else (params.channel,)
             requests = [_publish_request(params, channel) for channel in targets]
         except (ApiError, *DECODE_ERRORS) as error:
-            raise errors.BadBody(f"{method}: {error}") from None
+            raise errors.BadBody(f"{method}: {describe_fault(error)}") from None
 
         if not requests:
             raise errors.BadBody("broadcast: channels is needed")
@@ -504,7 +505,7 @@ class CentrifugoApi:
         try:
             _decode_object(data or b"{}")
         except DECODE_ERRORS as error:
-            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {error}") from None
+            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {describe_fault(error)}") from None
 
         output = await self._methods.execute(method, data, caller)
         if "error" in output:
@@ -537,7 +538,7 @@ class CentrifugoApi:
                 lines = [bytes(command) for command in msgspec.json.decode(data, type=_Commands)]
             commands = [_decode_params(line) for line in lines if line.strip()]
         except DECODE_ERRORS as error:
-            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {error}") from None
+            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {describe_fault(error)}") from None
 
         for command in commands:
             params = b"{}" if isinstance(command.params, UnsetType) else bytes(command.params)

@@ -37,6 +37,7 @@ from relay.http.site import Route
 from relay.wire import kinds
 from relay.wire._call_fields import FROM_WAMP
 from relay.wire.message import Message
+from relay.wire.size_limits import describe_fault
 
 if TYPE_CHECKING:
     from relay.config import Listener
@@ -297,7 +298,7 @@ def _decode[T](body: bytes, type_: type[T]) -> T:
         body.decode()  # The arguments are passed on without being decoded.
         return msgspec.json.decode(body, type=type_)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is invalid: {error}") from None
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is invalid: {describe_fault(error)}") from None
 
 
 def _pack(request: _Publication | _Call, allows_null: bool) -> tuple[bytes, int]:

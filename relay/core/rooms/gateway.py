@@ -38,6 +38,7 @@ from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
 from relay.wire.pinned_errors import NOT_SEATED
 from relay.wire.rooms import Input, JoinCriteria, Name, Properties, RoomEvent, RoomListing, Seat, StateUpdate
+from relay.wire.size_limits import describe_fault
 
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
@@ -249,7 +250,9 @@ class RoomGateway:
         try:
             received = _decode_input(message.body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise errors.BadBody(f"{rooms.INPUT} takes JSON with room, tick, seq and value: {error}") from None
+            raise errors.BadBody(
+                f"{rooms.INPUT} takes JSON with room, tick, seq and value: {describe_fault(error)}"
+            ) from None
         location = self.locations.get(session, {}).get(received.room)
         if location is None:
             return

@@ -29,6 +29,7 @@ from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
 from relay.wire.message import Message
+from relay.wire.size_limits import describe_fault
 
 NOTHING: Final = (b"", b"null", b"[]", b"{}")
 BYTES: Final = b'"\\u0000'
@@ -96,7 +97,7 @@ def unpack(message: Message) -> Parts:
         try:
             args_kwargs = _decode_args_kwargs(require_json(body))
         except (msgspec.DecodeError, RecursionError) as error:
-            raise BadBody(f"wamp body: {error}") from None
+            raise BadBody(f"wamp body: {describe_fault(error)}") from None
         args = bytes(args_kwargs.args)
         kwargs = bytes(args_kwargs.kwargs)
         if args[:1] != b"[" or kwargs[:1] != b"{":
@@ -107,7 +108,7 @@ def unpack(message: Message) -> Parts:
         try:
             return msgspec.json.encode([to_json_value(decode_body(body, codec))]), b""
         except (TypeError, ValueError, RecursionError) as error:
-            raise BadBody(f"the body cannot be converted to JSON: {error}") from None
+            raise BadBody(f"the body cannot be converted to JSON: {describe_fault(error)}") from None
     return (b"[%b]" % _encode_binary(body), b"") if body else (b"", b"")
 
 

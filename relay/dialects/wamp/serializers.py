@@ -26,6 +26,7 @@ from relay.wire.bodies import decode_body
 from relay.wire.lenient_json import repair_json
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
 from relay.wire.message import Message
+from relay.wire.size_limits import describe_fault
 
 Tail = tuple[int, bytes]
 """The serialized args and kwargs that end a message: the number of elements, and their bytes."""
@@ -103,7 +104,7 @@ class JsonSerializer:
             except msgspec.DecodeError:
                 return self._decode(repair_json(data))
         except FAULTS as error:
-            raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
+            raise RemoteProtocolError(f"invalid WAMP message: {describe_fault(error)}") from None
 
     def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int, bytes]:
         try:
@@ -121,7 +122,7 @@ class JsonSerializer:
                         NEWEST.tail = self.tail((b"" if args_json in payload.NOTHING else args_json, kwargs_json))
             return body, codec, b""
         except FAULTS as error:
-            raise RemoteProtocolError(f"args and kwargs: {error}") from None
+            raise RemoteProtocolError(f"args and kwargs: {describe_fault(error)}") from None
 
     def convert(self, args: Raw, kwargs: Raw) -> tuple[payload.Parts, bytes]:
         return (bytes(args), bytes(kwargs)), b""
@@ -194,7 +195,7 @@ class MsgPackSerializer:
                 ]
                 return self._decode(msgspec.msgpack.encode(head + elements[args_index:]))
         except FAULTS as error:
-            raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
+            raise RemoteProtocolError(f"invalid WAMP message: {describe_fault(error)}") from None
 
     def convert(self, args: Raw, kwargs: Raw) -> tuple[payload.Parts, bytes]:
         try:
@@ -211,7 +212,7 @@ class MsgPackSerializer:
                 elements.append(bytes(kwargs))
             return (args_json, kwargs_json), self.write((), (len(elements), b"".join(elements)))
         except FAULTS as error:
-            raise BadBody(f"args and kwargs cannot be converted: {error}") from None
+            raise BadBody(f"args and kwargs cannot be converted: {describe_fault(error)}") from None
 
     def split(self, original: bytes) -> tuple[Raw, Raw]:
         """Split an original payload, as returned by ``convert``, into args and kwargs."""
@@ -226,7 +227,7 @@ class MsgPackSerializer:
         try:
             body, codec = payload.pack(b"[%b]" % args_json if bare else args_json, kwargs_json)
         except FAULTS as error:
-            raise RemoteProtocolError(f"args and kwargs: {error}") from None
+            raise RemoteProtocolError(f"args and kwargs: {describe_fault(error)}") from None
         if bare or not original:
             return body, codec, b""
         self._newest_conversion = (body, codec, original)
@@ -246,7 +247,7 @@ class MsgPackSerializer:
                 values.append(_decode_json(kwargs))
             return len(values), b"".join(map(self.encode, values))
         except FAULTS as error:
-            raise BadBody(f"the body cannot be represented in this WAMP serializer: {error}") from None
+            raise BadBody(f"the body cannot be represented in this WAMP serializer: {describe_fault(error)}") from None
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a message. An array of up to 15 elements starts with 0x90 plus its length."""

@@ -302,17 +302,23 @@ def names() -> list[Vector]:
             decode_only=True,
             again='{"kind":"publish","name":"a:b"}',
         ),
-        bad(
+        good(
             "name-too-long",
-            "A name of 256 bytes has no place in the header.",
+            "A name of 256 bytes has no place in the header, and makes the frame refused.",
+            {"kind": 32},
             None,
             f'{{"kind":"publish","name":"{longest}n"}}',
+            refused=True,
+            decode_only=True,
         ),
-        bad(
+        good(
             "name-too-long-utf8",
             "Names are measured in bytes: 128 characters of two bytes are too long.",
+            {"kind": 32},
             None,
             f'{{"kind":"publish","name":"{accents}"}}',
+            refused=True,
+            decode_only=True,
         ),
         bad("name-not-utf8", "A name that is not UTF-8.", frame(32, b"a\xff")),
         bad("name-surrogate", "Half a surrogate pair is not valid UTF-8.", frame(32, b"\xed\xa0\x80")),

@@ -21,6 +21,7 @@ from relay.wire._masked_repr import masked_repr
 from relay.wire.control import SAFE_INTEGER_MAX
 from relay.wire.handshake import EPOCH_MAX
 from relay.wire.lenient_json import repair_json
+from relay.wire.size_limits import describe_fault
 
 Id = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)]
 Offset = Annotated[int, Meta(ge=0, le=SAFE_INTEGER_MAX)]
@@ -196,7 +197,7 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
             except msgspec.DecodeError:
                 command = _decode_command(repair_json(line))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {error}") from None
+            raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {describe_fault(error)}") from None
         yield unpack_command(command, line.strip() == b"{}")
 
 

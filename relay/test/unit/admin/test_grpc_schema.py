@@ -115,6 +115,13 @@ class FrameTests(SynchronousTestCase):
         parser = GrpcFrames()
         parser.receive(add_length_prefix(data))
 
+    def test_long_name_fails_only_its_request(self):
+        parser = GrpcFrames()
+        data = grpc_frames.Frame(kind=kinds.PUBLISH, name="a" * 256, seq=7).SerializeToString()
+        (message,) = parser.receive(add_length_prefix(data))
+        self.assertEqual((message.seq, message.get(kinds.REFUSE)), (7, "the name has more than 255 bytes"))
+        self.assertIsNone(parser.failed)
+
     def test_invalid_large_or_compressed_frames_are_refused(self):
         frame = grpc_frames.Frame
         for wrong in (
@@ -123,7 +130,6 @@ class FrameTests(SynchronousTestCase):
             frame(kind=kinds.PUBLISH, outcome="?"),
             frame(kind=300),
             frame(kind=kinds.PUBLISH, metadata={"": "a"}),
-            frame(kind=kinds.PUBLISH, name="a" * 256),
         ):
             parser = GrpcFrames()
             data = wrong.SerializeToString()

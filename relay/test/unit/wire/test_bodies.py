@@ -65,6 +65,10 @@ class BodyTests(TestCase):
             return
         self.assertIn(codec, (kinds.RAW, kinds.TEXT, kinds.JSON, kinds.MSGPACK, kinds.WAMP))
 
+    def test_refusal_of_deep_nesting_states_the_depth(self) -> None:
+        error = self.assertRaises(BadBody, decode_body, b"[" * 10**6 + b"]" * 10**6, kinds.JSON)
+        self.assertEqual(str(error), "json body: it is nested too deeply; use at most 300 levels")
+
     def test_deep_nesting_is_a_bad_body(self) -> None:
         self.assertRaises(BadBody, decode_body, b"[" * 100_000, kinds.JSON)
         self.assertRaises(BadBody, decode_body, b"\x91" * 100_000, kinds.MSGPACK)
