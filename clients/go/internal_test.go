@@ -66,6 +66,32 @@ func TestURLsThatAreNoLongerAdvertisedMakeRoom(t *testing.T) {
 	}
 }
 
+func TestHandlersThatAMessageMayRun(t *testing.T) {
+	c := &Client{}
+	handler := func(context.Context, *Request) (any, error) { return nil, nil }
+	c.providers.add("registered", handler)
+	c.callRoutes.add("addressed", handler)
+	for _, test := range []struct {
+		kind            frameKind
+		name            string
+		lacksCall, runs bool
+	}{
+		{kindPush, "registered", false, true},
+		{kindPush, "registered", true, false},
+		{kindPull, "registered", true, false},
+		{kindPush, "addressed", false, false},
+		{kindPull, "addressed", true, true},
+	} {
+		f := &wireFrame{Kind: test.kind, Name: test.name}
+		if test.lacksCall {
+			f.Set(wireField{ID: fieldLacksCall})
+		}
+		if runs := c.handlerLocked(f) != nil; runs != test.runs {
+			t.Errorf("%+v: runs is %v", test, runs)
+		}
+	}
+}
+
 // scriptedServer plays a server that does what a real node of this version never would.
 type scriptedServer struct {
 	*stream

@@ -15,7 +15,8 @@ import (
 // requests loses NotDone, because the handler may have done other work. Any other error becomes [ErrApplication] with
 // the error's text. A panic is reported to [OnError], and becomes [ErrInternal].
 //
-// A handler also receives the pushes to its name that no [Client.HandlePush] matches, and its result is then discarded.
+// A registered handler also receives the pushes to its name that no [Client.HandlePush] matches, and its result is then
+// discarded.
 type CallHandler func(ctx context.Context, request *Request) (any, error)
 
 // Request is an incoming call.
@@ -155,12 +156,20 @@ func (c *Client) HandleCall(pattern string, handler CallHandler) {
 	}
 }
 
-// handlerLocked returns the most specific handler for a name, preferring registrations, or nil if there is none.
-func (c *Client) handlerLocked(name string) CallHandler {
-	if found := append(c.providers.match(name), c.callRoutes.match(name)...); len(found) > 0 {
-		return found[0]
+// handlerLocked returns the most specific handler that a call or push may run, or nil if there is none. It prefers
+// registrations, which the server may not hold yet, and so cannot protect from a sender who may not call them.
+func (c *Client) handlerLocked(f *wireFrame) CallHandler {
+	var found []CallHandler
+	if !f.Has(fieldLacksCall) {
+		found = append(found, c.providers.match(f.Name)...)
 	}
-	return nil
+	if f.Kind == kindPull {
+		found = append(found, c.callRoutes.match(f.Name)...)
+	}
+	if len(found) == 0 {
+		return nil
+	}
+	return found[0]
 }
 
 func (c *Client) busyLocked() *Error {
@@ -173,7 +182,7 @@ func (c *Client) busyLocked() *Error {
 }
 
 func (c *Client) callLocked(f *wireFrame) {
-	handler, refusal := c.handlerLocked(f.Name), c.busyLocked()
+	handler, refusal := c.handlerLocked(f), c.busyLocked()
 	if handler == nil {
 		refusal = rejection(ErrNoProvider, "this client does not provide %s", f.Name)
 		refusal.Temporary = true

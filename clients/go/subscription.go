@@ -506,7 +506,7 @@ func (c *Client) pushLocked(f *wireFrame) {
 	c.confirmLocked(f)
 	subs := c.pushRoutes.match(f.Name)
 	if len(subs) == 0 {
-		if handler := c.handlerLocked(f.Name); handler != nil {
+		if handler := c.handlerLocked(f); handler != nil {
 			c.notifyProviderLocked(handler, f)
 		} else if c.unhandled != nil {
 			subs = append(subs, c.unhandled)

@@ -110,6 +110,7 @@ const (
 	fieldGroup          fieldID = 48
 	fieldErrorName      fieldID = 49
 	fieldLabel          fieldID = 50
+	fieldLacksCall      fieldID = 51
 )
 
 type fieldType uint8
@@ -179,4 +180,5 @@ var fieldSchema = [128]struct {
 	fieldGroup:          {"group", typeText},
 	fieldErrorName:      {"error_name", typeText},
 	fieldLabel:          {"label", typeText},
+	fieldLacksCall:      {"lacks_call", typePresent},
 }

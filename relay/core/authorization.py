@@ -133,15 +133,24 @@ def authorize(session: Session, action: Action, kind: TargetKind, name: str) -> 
         raise _denial(rule, action, kind, name)
 
 
-def push_lacks_call(session: Session, name: str) -> bool:
-    """Return whether a push from ``session`` must not run the procedure ``name``, because it may not call it."""
+def lacks_call(session: Session, name: str) -> bool:
+    """Return whether a message from ``session`` must not run the procedure ``name``, because it may not call it."""
     return not is_allowed(session.identity.permissions, "call", "procedure", name)
+
+
+def mark_lacks_call(message: Message) -> None:
+    """Tell the receivers of an addressed push or call not to run a procedure for it.
+
+    The node refuses such a message only for the registrations that it holds. A client may have more, such as a standby
+    that waits for its name.
+    """
+    message.fields = {**(message.fields or {}), kinds.LACKS_CALL: True}
 
 
 def authorize_push_to_procedure(session: Session, name: str) -> None:
     """Raise ``Denied`` unless ``session`` may run the procedure ``name`` with a push."""
     authorize(session, "push", "procedure", name)
-    if push_lacks_call(session, name):
+    if lacks_call(session, name):
         raise _call_is_needed(name)
 
 
@@ -246,7 +255,7 @@ def authorize_handlers(session: Session, action: Action, name: str, receivers: l
     session. Without this check, anyone who may send messages to a user could run all of that user's procedures.
     """
     _require_handlers(session.identity.permissions.rules[action], action, name, receivers)
-    if action == "push" and push_lacks_call(session, name):
+    if action == "push" and lacks_call(session, name):
         refuse_providers(name, receivers)
 
 

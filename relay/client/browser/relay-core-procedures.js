@@ -91,7 +91,9 @@ export class Procedures extends InterestTable {
     return { unregister: () => registration.unregister() };
   }
 
-  findHandler(name) {
+  findHandler(message) {
+    const { name } = message;
+    if (message.lacks_call) return this.client.own.get(name); // The caller may not run a registered procedure.
     const handler = this.client.own.get(name) ?? this.get(name)?.handler;
     if (handler) return handler;
     const patterns = [...this.keys()].filter((pattern) => matches(pattern, name));
@@ -101,7 +103,7 @@ export class Procedures extends InterestTable {
   async handleCall(message) {
     const { client } = this;
     const { seq, name } = message;
-    const handler = this.findHandler(name);
+    const handler = this.findHandler(message);
     if (!handler) {
       const text = `no provider is registered for procedure ${name}`;
       client._answer(seq, refusal(ErrorCode.NO_PROVIDER, text, { temporary: true }));

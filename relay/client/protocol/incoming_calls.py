@@ -8,7 +8,8 @@ A call goes to the first of these that exists:
 
 3. A local route. It handles calls that are addressed to this user or session, and is not registered with the server.
 
-If nothing matches, the call is rejected with ``no_provider``.
+If nothing matches, the call is rejected with ``no_provider``. A push without a route of its own goes to a registration,
+but never to a route for calls. No registration gets a message with the field ``lacks_call``.
 
 A call that arrives while its procedure is being unregistered is refused with ``no_provider``. The Go client handles it.
 """
@@ -87,12 +88,16 @@ class IncomingCalls:
         self._pushes = PatternTable()
         self.pulls = PatternTable()
 
-    def provider(self, name: str) -> Any:
-        """Return the provider for calls to ``name``, or None."""
-        registered = self._registrations.best(name)
+    def _registration_for(self, message: Message) -> Any:
+        """Return the registration that a call or push may run, or None."""
+        return None if message.get(kinds.LACKS_CALL) else self._registrations.best(message.name)
+
+    def provider(self, message: Message) -> Any:
+        """Return the provider for a call, or None."""
+        registered = self._registration_for(message)
         if registered is not None:
             return registered
-        routes = self.pulls.match(name)
+        routes = self.pulls.match(message.name)
         return max(routes, key=lambda route: rank(route.pattern)).target if routes else None
 
     def pull(self, message: Message, now: float) -> None:
@@ -100,7 +105,7 @@ class IncomingCalls:
         if not message.seq or message.seq in self._running_calls:
             raise RemoteProtocolError(f"{message.describe()}: its seq is 0 or in use")
 
-        provider = self.provider(message.name)
+        provider = self.provider(message)
         if provider is None:
             self._send_error(message.seq, NoProvider(f"this client does not provide {message.name}"), now)
         elif len(self._running_calls) >= self._calls_max:
@@ -127,7 +132,7 @@ class IncomingCalls:
         """Deliver a push to all matching routes. If there are none, deliver it to the procedure of the same name."""
         listeners = tuple(route.target for route in self._pushes.match(message.name))
         if not listeners:
-            provider = self.provider(message.name)
+            provider = self._registration_for(message)
             if provider is not None:
                 listeners = (provider,)
         self._effects.append(Deliver(listeners, message))

@@ -24,6 +24,7 @@ import msgspec
 from twisted.internet.defer import Deferred, gatherResults, succeed
 
 from relay import errors
+from relay.core.authorization import lacks_call, mark_lacks_call
 from relay.core.internode.outbound import EMPTY_TALLY, able_to_receive, resolve_receivers, target_of
 from relay.core.queues.enqueue import AT_LEAST_ONCE
 from relay.core.sessions.receipts import RECEIPT_S_MAX
@@ -89,6 +90,8 @@ class AwayPushes:
         forwarded = hub.forwarded_fields(message.fields, by=session)
         flags = message.flags & kinds.LATEST  # The other flags would let the ping overtake the push, or lose it.
         outgoing = Message(kinds.PUSH, message.name, message.body, message.codec, flags, 0, forwarded, session.sender)
+        if lacks_call(session, message.name):
+            mark_lacks_call(outgoing)
 
         addressed = able_to_receive(resolve_receivers(session, message.fields, "push", message.name), outgoing)
         if session.budget_owner is not None:

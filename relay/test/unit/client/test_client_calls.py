@@ -83,9 +83,29 @@ class ProviderTests(unittest.TestCase):
         for name in ("a.*.c", "a.**", "**"):
             bench.core.registrations.join(name, name, handshake.RegisterOptions(), bench.now)
         bench.core.calls.pulls.add("x.y", LocalRoute("x.y", "local"))
-        providers = {name: bench.core.calls.provider(name) for name in ("a.b.c", "a.z.c", "a.z", "z")}
+        providers = {name: bench.core.calls.provider(pull(1, name)) for name in ("a.b.c", "a.z.c", "a.z", "z")}
         self.assertEqual(providers, {"a.b.c": "literal", "a.z.c": "a.*.c", "a.z": "a.**", "z": "**"})
-        self.assertIs(ClientHarness().start().core.calls.provider("x"), None)
+        self.assertIs(ClientHarness().start().core.calls.provider(pull(1, "x")), None)
+
+    def listeners_of_push(self, bench: ClientHarness, fields: dict[int, bool] | None = None) -> tuple[object, ...]:
+        bench.deliver(Message(kinds.PUSH, "p", fields=fields))
+        return bench.effects_of(effects.Deliver)[-1].listeners
+
+    def test_push_runs_a_registration_unless_its_sender_lacks_call(self) -> None:
+        bench = self.provide()
+        self.assertEqual(self.listeners_of_push(bench), ("provider",))
+        self.assertEqual(self.listeners_of_push(bench, {kinds.LACKS_CALL: True}), ())
+
+    def test_push_runs_no_handler_for_addressed_calls(self) -> None:
+        bench = ClientHarness().start()
+        bench.core.calls.pulls.add("p", LocalRoute("p", "local"))
+        self.assertEqual(self.listeners_of_push(bench), ())
+
+    def test_caller_who_lacks_call_reaches_only_a_handler_for_addressed_calls(self) -> None:
+        calls = self.provide().core.calls
+        self.assertIsNone(calls.provider(pull(1, lacks_call=True)))
+        calls.pulls.add("p", LocalRoute("p", "local"))
+        self.assertEqual(calls.provider(pull(1, lacks_call=True)), "local")
 
     def test_unhandled_call_gets_no_provider(self) -> None:
         bench = ClientHarness().start()

@@ -1,5 +1,7 @@
 """Tests that a push to a procedure needs the permission ``call``, on the provider's node and on another one."""
 
+from itertools import product
+
 from relay.config import Config, PushRule
 from relay.config.auth import Permit
 from relay.test.support.clusters.message_cases import MessageTestCase
@@ -62,6 +64,19 @@ class SameNodeTests(PushCase):
         self.assertEqual(self.push("shop.refund", all=True), ("ok", []))
         self.assertEqual([message.name for message in self.bystander.receive(kinds.PUSH)], ["shop.refund"])
         self.assertEqual(self.push("shop.price", all=True), ("ok", ["shop.price"]))
+
+    def test_addressed_message_says_whether_its_sender_lacks_call(self):
+        """The receiver may have a procedure of that name which the node does not hold, as a standby does."""
+        self.start(pushes=(PushRule(pattern="shop.*", inbox="away"),))
+        self.all.cores[self.sender_node].permit = Permit(push=("**",), broadcast=("**",), call=("bob", "*.price"))
+        eve = self.all.connect(self.sender_node, "eve")
+        direct = ({"user": "bob"}, {"session": self.bystander.connection.session.id})
+        for kind, targets in (kinds.PUSH, (*direct, {"all": True})), (kinds.PULL, direct):
+            for target, name in product(targets, ("till.price", "till.refund", "shop.price", "shop.sell")):
+                eve.send(kind, name, **target)
+                self.all.settle()
+                (message,) = self.bystander.receive(kind)
+                self.assertEqual(message.get(kinds.LACKS_CALL, False), not name.endswith("price"), (kind, target, name))
 
     def test_error_names_the_permission(self):
         self.start()
