@@ -35,7 +35,7 @@ from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.grant import Declined, Grant, check_permit, identity_of
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.principal import Principal
-from relay.core.auth.uri_rules import find_rule
+from relay.core.auth.uri_rules import find_denied_uri, find_rule
 from relay.core.auth.wamp import TICKET, WampAuthenticator, challenge_request, public_key_of, wamp_hello_of
 from relay.core.auth.wamp_logins import wamp_listener_of
 from relay.core.authorization import USER_KINDS, AccessRequest, access_requests_of
@@ -69,6 +69,8 @@ NAME: Final = "procedure"
 GUEST_NAME_BYTES: Final = 12
 RULES_DIGEST_CHARACTERS: Final = 12
 RULES_DIGESTS_MAX: Final = 256
+RULES_MEANING: Final = 2
+"""Raise this when the same rules come to allow less, so that stored sessions are checked again."""
 ANONYMOUS: Final = "anonymous"
 WAMP_ACTIONS: Final = {"presence": "subscribe", "push": "call", "broadcast": "call"}
 """The actions that are sent to the authorizer under a WAMP name. All other actions keep their relay name."""
@@ -630,7 +632,7 @@ def _build_query(
 
 @lru_cache(maxsize=RULES_DIGESTS_MAX)
 def _digest_of(rules: tuple[UriRule, ...]) -> str:
-    return sha256(msgspec.json.encode(rules)).hexdigest()[:RULES_DIGEST_CHARACTERS]
+    return sha256(msgspec.json.encode((RULES_MEANING, rules))).hexdigest()[:RULES_DIGEST_CHARACTERS]
 
 
 def _evaluate_rules(role: Role, query: AuthorizerQuery) -> AuthorizerResult:
@@ -638,6 +640,14 @@ def _evaluate_rules(role: Role, query: AuthorizerQuery) -> AuthorizerResult:
     rule = find_rule(role.rules, query.uri)
     if rule is None or query.action not in rule.allow:
         raise errors.Denied(f"the rules of the role {role.name} do not allow {query.action} of {query.uri}")
+
+    match = dict(query.options).get("match")
+    denied_uri = None if match is None else find_denied_uri(role.rules, query.action, match, query.uri)
+    if denied_uri is not None:
+        raise errors.Denied(
+            f"the rules of the role {role.name} do not allow {query.action} of {denied_uri}, which the pattern "
+            f"{query.uri} matches; use a narrower pattern"
+        )
     return AuthorizerResult(allow=True, disclose=query.action in rule.disclose)
 
 
