@@ -1,7 +1,7 @@
 """Crossbar's HTTP publisher and caller, which let a program publish or call with one POST request.
 
 A signed request has the query parameters ``key``, ``timestamp``, ``seq``, ``nonce`` and ``signature``. The signature is
-the HMAC-SHA256 of the first four and the body, in URL-safe base64.
+the HMAC-SHA256 of the first four and the body, in URL-safe base64. Each signature is accepted once.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Raw
 
 from relay import errors
+from relay.compat.crossbar.used_signatures import Signature, UsedSignatures
 from relay.core.auth.grant import check_permit, secret_text
 from relay.core.authorization import AccessRequest, authorize
 from relay.core.identity import Identity
@@ -108,7 +109,10 @@ def check_bridges(listener: Listener, path: str) -> Iterator[str]:
 class HttpBridgeEndpoint:
     """Serves one entry of ``wamp.http_bridges`` on ``listener``."""
 
-    def __init__(self, settings: HttpBridge, listener: Listener, hub: Hub, router: Router) -> None:
+    def __init__(
+        self, settings: HttpBridge, listener: Listener, hub: Hub, router: Router, signatures: UsedSignatures
+    ) -> None:
+        self._signatures = signatures
         self._settings = settings
         self._is_exact = listener.wamp.is_crossbar_exact
         self._spelling = SPELLINGS[listener.wamp.uris]
@@ -169,7 +173,7 @@ class HttpBridgeEndpoint:
             raise HttpError(HTTPStatus.BAD_REQUEST, "the Content-Type must be application/json")
         body = await request.read()
         if self._secret:
-            self._check_signature(request.query, body)
+            await self._check_signature(request.query, body)
 
         try:
             if self._settings.kind == "publisher":
@@ -212,7 +216,7 @@ class HttpBridgeEndpoint:
         if not address or not any(ip_address(address) in network for network in self._networks):
             raise HttpError(HTTPStatus.BAD_REQUEST, "this path accepts no requests from your address")
 
-    def _check_signature(self, query: str, body: bytes) -> None:
+    async def _check_signature(self, query: str, body: bytes) -> None:
         parameters = dict(parse_qsl(query))
         for name in (*SIGNED_PARAMETERS, "signature"):
             if name not in parameters:
@@ -234,6 +238,14 @@ class HttpBridgeEndpoint:
         is_genuine = hmac.compare_digest(expected, parameters["signature"].encode())
         if not is_genuine or parameters["key"] != self._settings.key:
             raise HttpError(HTTPStatus.UNAUTHORIZED, "wrong key or signature")
+
+        is_unused = await self._signatures.use(
+            Signature(self._settings.key, expected, signed_at.timestamp(), age_s_max)
+        )
+        if not is_unused:
+            raise HttpError(
+                HTTPStatus.BAD_REQUEST, "this signature has been used; sign the request with a new nonce and timestamp"
+            )
 
     async def _publish(self, publication: _Publication) -> dict[str, Any]:
         name = self._spelling.name_of(publication.topic)

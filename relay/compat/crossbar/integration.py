@@ -9,9 +9,9 @@ from relay.compat.base import BuiltinIntegration
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from relay.config import Listener
+    from relay.config import Config, Listener
     from relay.http.site import Route
-    from relay.node.service import NodeServices
+    from relay.node.service import NodeService, NodeServices
 
 
 class CrossbarIntegration(BuiltinIntegration):
@@ -27,15 +27,23 @@ class CrossbarIntegration(BuiltinIntegration):
 
         return check_bridges(listener, path)
 
+    def services(self, config: Config) -> Iterable[type[NodeService]]:
+        from relay.compat.crossbar.service import HttpBridgeService
+
+        yield HttpBridgeService
+
     def http_routes(self, node: NodeServices, listener: Listener) -> Iterable[Route]:
         if not listener.wamp.http_bridges:
             return ()
         from relay.compat.crossbar.http_bridge import HttpBridgeEndpoint
+        from relay.compat.crossbar.service import HttpBridgeService
         from relay.node.core import CoreService
 
         core = node[CoreService]
+        signatures = node[HttpBridgeService].signatures
         endpoints = [
-            HttpBridgeEndpoint(bridge, listener, core.hub, core.router) for bridge in listener.wamp.http_bridges
+            HttpBridgeEndpoint(bridge, listener, core.hub, core.router, signatures)
+            for bridge in listener.wamp.http_bridges
         ]
         return [route for endpoint in endpoints for route in endpoint.routes()]
 

@@ -6,6 +6,7 @@ import hashlib
 import hmac
 import http.client
 import json
+import secrets
 import time
 from datetime import UTC, datetime
 from urllib.parse import urlencode
@@ -246,6 +247,11 @@ class HttpClient(Client):
 
 def _signed_query(request, body, ahead_s):
     signed_at = datetime.fromtimestamp(time.time() + ahead_s - request.age_s, UTC)
-    query = {"key": request.key, "timestamp": f"{signed_at:%Y-%m-%dT%H:%M:%S.000Z}", "seq": "1", "nonce": "2"}
+    query = {
+        "key": request.key,
+        "timestamp": f"{signed_at:%Y-%m-%dT%H:%M:%S.000Z}",
+        "seq": "1",
+        "nonce": str(secrets.randbits(53)),
+    }
     digest = hmac.digest(request.secret.encode(), ("".join(query.values()) + body).encode(), "sha256")
     return "?" + urlencode(query | {"signature": base64.urlsafe_b64encode(digest)})

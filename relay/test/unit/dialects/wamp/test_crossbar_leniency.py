@@ -6,6 +6,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.compat.crossbar.http_bridge import HttpBridgeEndpoint
+from relay.compat.crossbar.used_signatures import UsedSignatures
 from relay.config.auth import Permit
 from relay.config.wamp import HttpBridge, Wamp
 from relay.http.message import HttpError
@@ -39,7 +40,13 @@ class PublisherTests(SynchronousTestCase):
     def start(self, conventions):
         node = WampNode(wamp=Wamp(conventions=conventions))
         settings = HttpBridge(path="/publish", kind="publisher", permissions=Permit(publish=("news",)))
-        self.bridge = HttpBridgeEndpoint(settings, node.door.listener_context.listener, node.core.hub, node.core.router)
+        self.bridge = HttpBridgeEndpoint(
+            settings,
+            node.door.listener_context.listener,
+            node.core.hub,
+            node.core.router,
+            UsedSignatures(None, node.core.hub.unix_time),
+        )
         self.clients = [node.client(), node.client()]
         for client in self.clients:
             client.subscribe("news")

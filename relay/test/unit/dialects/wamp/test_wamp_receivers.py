@@ -7,6 +7,7 @@ import json
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.compat.crossbar.http_bridge import RECEIVER_OPTIONS, HttpBridgeEndpoint
+from relay.compat.crossbar.used_signatures import UsedSignatures
 from relay.config.auth import Permit
 from relay.config.wamp import HttpBridge, Wamp
 from relay.core.sessions.stored.persistence import CORE_PART
@@ -77,7 +78,13 @@ def send_publication(node, options):
 
 def post_to_bridge(node, options):
     settings = HttpBridge(path="/publish", kind="publisher", permissions=Permit(publish=("news",)))
-    bridge = HttpBridgeEndpoint(settings, node.door.listener_context.listener, node.core.hub, node.core.router)
+    bridge = HttpBridgeEndpoint(
+        settings,
+        node.door.listener_context.listener,
+        node.core.hub,
+        node.core.router,
+        UsedSignatures(None, node.core.hub.unix_time),
+    )
     body = json.dumps({"topic": "news", "args": [1], "options": options})
     request = f"POST /publish HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n{body}"
     HttpConversation(*bridge.routes(), wheel=node.core.hub.wheel).ask(request.encode())
