@@ -124,7 +124,7 @@ class Room:
     def admit(self, member: Member) -> Awaitable[bool | None] | bool | None:
         """Check a player or spectator that wants to join. Raise ``RelayError`` to reject it.
 
-        Returning False rejects it too. None always admits.
+        Returning False rejects it too, and True or None admits it. Any other result is an error.
 
         It may be ``async def``. While it waits, the seat is reserved and the room runs on.
         """

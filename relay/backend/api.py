@@ -175,7 +175,7 @@ class Backend(TokenSigner):
         Args:
             room: The room's name, or the pattern of its class, such as ``race.*``, for a random name.
             properties: The room's initial ``properties``: strings, numbers, Booleans or None.
-            private: Whether players need the room's name and code.
+            private: Whether players need the room's code. Its name then gets a random part.
             wait_s: How long the room waits for its first player before it closes.
         """
         return _run(self, _operations.create_room(room, properties, private, wait_s))

@@ -33,7 +33,6 @@ from relay.node.checks.hook_names import misspelt_hook_warnings, misspelt_room_m
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import IN_USE, check_ports, unwritable_directories
 from relay.node.checks.read_hooks import read_hook_warnings
-from relay.node.checks.room_channels import inherited_channel_warnings
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
@@ -180,7 +179,6 @@ def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
                 room_types = RoomTypes([room_class])
                 types += room_types.parameter_types()
                 warnings += misspelt_room_method_warnings(room_class)
-                warnings += inherited_channel_warnings(config, room_class.pattern)
     refuse_gaps(sorted(gaps))
     return warnings + costly_model_warnings(config.handlers, types)
 

@@ -123,7 +123,10 @@ class Rooms:
     async def create(
         self, room: str, properties: Properties | None = None, *, private: bool = False, **more: Unpack[JoinOptions]
     ) -> JoinedRoom:
-        """Create a room and join it. Others can join a ``private`` room only with its ``name`` and ``code``."""
+        """Create a room and join it. Others can join a ``private`` room only with its ``name`` and ``code``.
+
+        The name of a private room is ``room`` with a random part.
+        """
         return await self._join(
             JoinCriteria(room, join=False, create=True, properties=properties or {}, private=private), more
         )

@@ -20,6 +20,7 @@ from twisted.internet.task import deferLater
 
 from relay import errors
 from relay.core.rooms.messages import FindRequest, FindResponse, JoinRequest, JoinResponse, MatchRequest, RoomAccess
+from relay.core.rooms.room_types import GENERATED_MARK
 from relay.core.rooms.transport import RoomTransport
 from relay.util.node_ids import NodeMask
 from relay.wire.rooms import Seat
@@ -115,7 +116,8 @@ class Matchmaker:
 
     async def _place(self, realm: str, match: MatchRequest, tried_rooms: list[str], own_rooms: list[str]) -> Placement:
         criteria = match.wish
-        is_named = not criteria.room.endswith("*")
+        # A private room always gets a generated name, so that no later room inherits what its channels keep.
+        is_named = not (criteria.room.endswith("*") or criteria.private)
         join_id = match.join_id if match.is_retry else ""
         find = FindRequest(criteria, match.session, join_id, match.returning_user, own_rooms)
         search = self._nodes.search.locate if is_named else self._nodes.search.ask_all
@@ -151,13 +153,18 @@ class Matchmaker:
         if is_named and self._stored_rooms is not None:
             keeps_crashing = any(response.keeps_crashing for response in responses.values())
             await self._stored_rooms.require_gone(realm, criteria.room, criteria.create, keeps_crashing)
-        if not criteria.create:
+        # A client with a code expects a private room, and must not end up in a public one.
+        if not criteria.create or (is_named and criteria.code):
             raise errors.NotFound(
                 f"there is no room {criteria.room}" + ("" if is_named else " that fits and has a free seat")
             )
+        if GENERATED_MARK in criteria.room:
+            raise errors.NotFound(
+                f"cannot create the room {criteria.room}, because only relay gives out names with {GENERATED_MARK}"
+            )
         refusal = errors.Unavailable("no node can host another room: all are draining or have reached rooms.rooms_max")
         for node in least_loaded(responses):
-            name = criteria.room if is_named else criteria.room[:-1] + self._random_id(6)
+            name = criteria.room if is_named else criteria.room.removesuffix("*") + GENERATED_MARK + self._random_id(6)
             try:
                 return await self._request_seat(node, realm, JoinRequest(name, match, new=True, may_reserve=True))
             except errors.Unavailable as error:

@@ -46,7 +46,9 @@ CHECKPOINT_S_MAX: Final = 60.0
 # Room names replace ``{room}`` in permission patterns, so they must not contain special characters.
 _SEGMENT: Final = r"[A-Za-z0-9_-]{1,64}"
 _PATTERN: Final = re.compile(rf"(?:{_SEGMENT}\.){{1,2}}\*")
-_LAST_SEGMENT: Final = re.compile(_SEGMENT)
+GENERATED_MARK: Final = "~"
+"""Precedes the random part of a name. Nobody can create a room with it, so a generated name is never reused."""
+_LAST_SEGMENT: Final = re.compile(rf"{_SEGMENT}|(?:{_SEGMENT})?{GENERATED_MARK}{_SEGMENT}")
 
 
 class RoomType:

@@ -276,9 +276,9 @@ async def players_share_a_room(fleet):
 async def back_end_creates_and_lists_rooms(fleet):
     names = ["tournament.a", "tournament.b", "tournament.c"]
     for endpoint, name in zip(fleet.endpoints, names, strict=True):
-        created = await endpoint.api("room.create", room=name, private=True, wait_s=600)
+        await endpoint.api("room.create", room=name, wait_s=600)
         player = await fleet.b.client()
-        await player.rooms.join(name, code=created["code"])
+        await player.rooms.join(name)
         await fleet.c.api("room.create", room=name, expected_status=409)
         assert_equal((await fleet.a.api("room.reload", room=name))["problems"], [])
 

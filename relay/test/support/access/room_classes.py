@@ -29,3 +29,10 @@ class Keyed(Room):
 @matchmaking(rejoin_by_user=True)
 class Personal(Keyed):
     pattern = "personal.*"
+
+
+class Lookup(Keyed):
+    pattern = "lookup.*"
+
+    def admit(self, member):
+        return member.info.get("ticket")

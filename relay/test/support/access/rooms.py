@@ -6,6 +6,8 @@
   proved to be the same user of one realm, and the new one must have the permission to join.
 - ``{room}`` in ``deny`` closes a channel of each room that the session is in. In ``user_channels``, it closes those
   that list only other users.
+- No later room gets the name of a private room, or one that relay has chosen.
+- A room whose ``admit`` returns the result of a lookup admits nobody whom the lookup finds, so its author notices.
 """
 
 import secrets
@@ -58,7 +60,9 @@ class RoomNodes(JobNodes):
         guests = {"enabled": True, "names": True, "permissions": {"call": ["**"], "bind": ["**"]}}
         for node in self._nodes:
             node.config["auth"] |= {"order": ["jwt", "anonymous"], "anonymous": guests}
-            node.config["rooms"] = {"classes": [f"{room_classes.__name__}:{name}" for name in ("Keyed", "Personal")]}
+            node.config["rooms"] = {
+                "classes": [f"{room_classes.__name__}:{name}" for name in ("Keyed", "Personal", "Lookup")]
+            }
 
 
 class RoomClient(RelayClient):
@@ -85,6 +89,11 @@ class RoomClient(RelayClient):
         reply = self._request("pull", "$room.join", {"room": room})
         assert reply.get("error_name") in (None, "denied", "not_found"), reply
         return reply["body"]["member"] if reply["kind"] == "reply" else None
+
+    def create(self, room, **options):
+        """Return the name of the room that the client has joined or created, or None if that is refused."""
+        reply = self._request("pull", "$room.join", {"room": room, "create": True, **options})
+        return reply["body"]["room"] if reply["kind"] == "reply" else None
 
 
 class RoomMachine(RuleBasedStateMachine):
@@ -173,6 +182,23 @@ class RoomMachine(RuleBasedStateMachine):
         for user in ("ann", "bob"):
             channel = pattern.format(room=self.room, user="ann").replace("*", f"team#{user}")
             self.compare("subscribing in a room", user == "ann", client.subscribe(channel), (pattern, channel))
+
+    @rule(is_named=choice(False, True), is_private=choice(False, True), node=numbers)
+    def reuse_a_name(self, is_named, is_private, node):
+        self.teardown()
+        wish = "keyed.final" if is_named else "keyed.*"
+        self.room = self.nodes.operate("room.create", HOME, room=wish, private=is_private)["room"]
+        self.nodes.operate("room.close", HOME, room=self.room)
+        self.clients.append(RoomClient(self.nodes[node], Person(user="eve")))
+        is_reused = self.clients[-1].create(self.room) == self.room
+        self.compare("reusing a name", is_named and not is_private, is_reused, (wish, is_private))
+
+    @rule(ticket=choice(True, False, "row 1"), node=numbers)
+    def present_a_ticket(self, ticket, node):
+        self.create_room("lookup")
+        self.clients.append(RoomClient(self.nodes[node], Person()))
+        is_admitted = self.clients[-1].create(self.room, info={"ticket": ticket}) is not None
+        self.compare("admission by a lookup", ticket is True, is_admitted, ticket)
 
     @rule(node=numbers)
     def publish_as_a_subscriber(self, node):

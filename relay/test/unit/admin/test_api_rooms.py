@@ -52,8 +52,19 @@ class CreateTests(OperationsCase):
     def test_private_room_needs_the_returned_code(self):
         created = self.execute("room.create", room="game.a", private=True)
         ann = self.player("ann")
-        self.assertRaises(errors.Denied, ann.join, "game.a")
-        self.assertEqual(ann.join("game.a", code=created.code), "game.a")
+        self.assertRaises(errors.Denied, ann.join, created.room)
+        self.assertEqual(ann.join(created.room, code=created.code), created.room)
+
+    def test_code_for_the_requested_name_creates_no_public_room(self):
+        created = self.execute("room.create", room="game.a", private=True)
+        self.assertRaises(errors.NotFound, self.player("ann").join, "game.a", code=created.code)
+
+    def test_generated_name_is_never_reused(self):
+        for wish in ({"room": "game.*"}, {"room": "game.a", "private": True}):
+            name = self.execute("room.create", **wish).room
+            self.execute("room.close", room=name)
+            self.assertRaises(errors.NotFound, self.player("eve").join, name)
+            self.assertNotEqual(self.execute("room.create", **wish).room, name)
 
     def test_simultaneous_requests_create_one_room(self):
         conflicts = []
@@ -98,14 +109,15 @@ class CreateTests(OperationsCase):
 class SingleNodeTests(OperationsCase):
     def setUp(self):
         self.start()
-        self.execute("room.create", room="game.a", private=True, properties={"map": "ice"})
+        self.execute("room.create", room="game.a", properties={"map": "ice"})
         self.player("ann").join("game.b")
 
     def list_names(self, caller=BACK_END, **fields):
         return [row.room for row in self.execute("room.list", caller, **fields).rooms]
 
     def test_list_describes_private_rooms_too(self):
-        (row,) = self.execute("room.list", pattern="game.a").rooms
+        name = self.execute("room.create", room="game.c", private=True, properties={"map": "ice"}).room
+        (row,) = self.execute("room.list", pattern=name).rooms
         self.assertEqual((row.players, row.seats, row.private, row.properties), (0, 2, True, {"map": "ice"}))
 
     def test_list_is_sorted_and_paginated(self):

@@ -1,7 +1,6 @@
 """Tests for how matches end and players are refused, mostly on a whole node."""
 
 import asyncio
-from collections import UserList
 
 import msgspec
 from twisted.internet.defer import ensureDeferred
@@ -184,16 +183,14 @@ class VerdictTests(NodeCase):
     def test_false_refuses(self):
         self.start_node()
         for callback in ("created", "admit", "later", "joined"):
-            for verdict in (False, 0, ""):
-                self.assertRaises(errors.Denied, self.create_room, "guarded.*", **{callback: verdict})
+            self.assertRaises(errors.Denied, self.create_room, "guarded.*", **{callback: False})
 
-    def test_any_zero_or_empty_collection_refuses(self):
+    def test_result_of_a_lookup_is_an_error(self):
         self.start_node()
-        verdicts = [0.0, b"", frozenset(), UserList(), UserList(["ticket"])]
-        self.patch(Guarded, "admit", lambda room, member: verdicts.pop(0))
-        while len(verdicts) > 1:
-            self.assertRaises(errors.Denied, self.create_room, "guarded.*")
-        self.assertEqual(self.create_room("guarded.*").reason, "")
+        for callback in ("created", "admit", "later", "joined"):
+            for verdict in ("row 1", 0, ""):
+                self.assertRaises(errors.InternalError, self.create_room, "guarded.*", **{callback: verdict})
+        self.assertIn("return True or False", str(self.flushLoggedErrors(TypeError)[0].value))
 
     def test_true_and_none_admit(self):
         self.start_node()

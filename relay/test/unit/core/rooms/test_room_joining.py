@@ -113,8 +113,8 @@ class AdmissionTests(RoomCase):
         self.assertNotEqual(finish_join()["code"], "")
 
     def test_wrong_code_is_rejected_before_admit(self):
-        self.player("ann").join("game.a", join=False, private=True)
-        self.assertRaises(errors.Denied, self.player("bob").join, "game.a", code="guessed")
+        name = self.player("ann").join("game.a", join=False, private=True)
+        self.assertRaises(errors.Denied, self.player("bob").join, name, code="guessed")
         self.assertEqual(self.lookups, {})
 
     def test_waiting_join_does_not_delay_others(self):
