@@ -339,24 +339,31 @@ class Hooks:
         def rewrite(session: Session, message: Message) -> Message | Awaitable[Message]:
             shared = self._shared_context(session) if is_application else None
             for number, step in enumerate(steps):
+                body = message.body
                 result = step.call(shared, (session, message))
-                if result is None:
+                if result is None and message.body is body:
                     continue
-                if isinstance(result, Message):
-                    message = _replace(message, result)
+                if result is None or isinstance(result, Message):
+                    message = _replace(message, body, result)
                     continue
-                return start_coroutine(run_remaining(result, number + 1, shared, session, message))
+                return start_coroutine(run_remaining(result, number + 1, shared, session, message, body))
             return message
 
         async def run_remaining(
-            pending: Awaitable[Result], start: int, shared: MessageContext | None, session: Session, message: Message
+            pending: Awaitable[Result],
+            start: int,
+            shared: MessageContext | None,
+            session: Session,
+            message: Message,
+            body: bytes,
         ) -> Message:
-            message = _replace(message, await pending)
+            message = _replace(message, body, await pending)
             for step in steps[start:]:
+                body = message.body
                 replacement = step.call(shared, (session, message))
                 if isinstance(replacement, Deferred):
                     replacement = await replacement
-                message = _replace(message, replacement)
+                message = _replace(message, body, replacement)
             return message
 
         decompress = self._decompress
@@ -368,7 +375,8 @@ class Hooks:
             if not is_filtered or not any(step.applies_to((session, message)) for step in steps):
                 return rewrite(session, message)
             plain = decompress(session, message)
-            return _restore_if_unchanged(rewrite(session, plain), plain, message)
+            body = plain.body
+            return _restore_if_unchanged(rewrite(session, plain), plain, body, message)
 
         return rewrite_decompressed
 
@@ -464,28 +472,34 @@ class Hooks:
         return result.addErrback(discard_reported)
 
 
-def _replace(message: Message, replacement: Message | None) -> Message:
-    """Return the message with which to continue after a hook. One with a new body keeps no copy of the old one."""
+def _replace(message: Message, old_body: bytes, replacement: Message | None) -> Message:
+    """Return the message with which to continue after a hook. One with a new body keeps no copy of the old one.
+
+    ``old_body`` is the body from before the hook, which may have changed ``message`` in place.
+    """
     if replacement is None:
-        return message
+        replacement = message
     body: object = replacement.body
     if isinstance(body, bytearray | memoryview):  # Compiled code takes nothing but ``bytes``.
         replacement = structs.replace(replacement, body=bytes(body))
-    if replacement.fields is None or replacement.body == message.body:
+    if replacement.fields is None or replacement.body == old_body:
         return replacement
     fields = without_original(replacement.fields)
     return replacement if fields is replacement.fields else structs.replace(replacement, fields=fields)
 
 
 def _restore_if_unchanged(
-    result: Message | Awaitable[Message], plain: Message, original: Message
+    result: Message | Awaitable[Message], plain: Message, body: bytes, original: Message
 ) -> Message | Awaitable[Message]:
-    """Return the hooks' result, with ``original`` in place of ``plain``, so that a kept message stays compressed."""
+    """Return the hooks' result, with ``original`` in place of ``plain``, so that a kept message stays compressed.
+
+    ``body`` is the body that ``plain`` had before the hooks.
+    """
     if isinstance(result, Message):
-        return original if result is plain else result
+        return original if result is plain and result.body is body else result
 
     async def restore() -> Message:
         message = await result
-        return original if message is plain else message
+        return original if message is plain and message.body is body else message
 
     return start_coroutine(restore())

@@ -453,6 +453,23 @@ class OriginalPayloadTests(SynchronousTestCase):
             for fields in self.copies():
                 self.assertEqual(self.rewrite(hook_name, mask, fields).fields, {kinds.METADATA: {"language": "en"}})
 
+    def test_body_that_is_changed_in_place_has_no_copy_of_the_old_one(self):
+        def returns_nothing(session, message):
+            message.body = b"****"
+
+        def returns_it(session, message):
+            message.body = b"****"
+            return message
+
+        async def waits(session, message):
+            message.body = b"****"
+
+        for hook in (returns_nothing, returns_it, waits):
+            for fields in self.copies():
+                result = self.rewrite("before_publish", hook, fields)
+                changed = result if isinstance(result, Message) else self.successResultOf(result)
+                self.assertEqual((changed.body, changed.fields), (b"****", {kinds.METADATA: {"language": "en"}}))
+
     def test_hook_that_waits_before_it_replaces_the_body(self):
         replacement = Deferred()
         hooks = Hooks(Clock(), plugins=[Plugin(before_publish=lambda session, message: replacement)])
