@@ -24,6 +24,7 @@ from twisted.logger import Logger
 
 from relay.config import proxy as config
 from relay.nat.proxy.backend import Backend
+from relay.nat.proxy.connectors import TUNNEL
 
 log = Logger()
 
@@ -44,8 +45,8 @@ class Pool:
         self.backends: list[Backend] = []
         self.needs_key = False
         """Whether ``choose`` needs a key."""
-        self.protected_addresses: set[str] = set()
-        """The configured addresses whose tunnels have a password, or had one when they were last available."""
+        self.mixes_tunnels = False
+        """Whether a tunnel, which may have a password, is configured beside other backends."""
         self.response_counts = [0] * 10
         self._now = now
         self._changed = changed
@@ -58,6 +59,8 @@ class Pool:
         self.options = options
         self.backends = backends
         self.needs_key = options.policy in ("hash", "cookie")
+        has_tunnel = any(backend.address.startswith(TUNNEL) for backend in options.backends)
+        self.mixes_tunnels = has_tunnel and len(options.backends) > 1
         self.update_weights()
 
     def choose(self, key: bytes = b"", tried: Collection[Backend] = ()) -> Backend | None:

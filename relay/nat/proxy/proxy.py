@@ -249,14 +249,8 @@ class Proxy:
         old_backends = {backend.target.name: backend for backend in pool.backends}
         since = self.clock.seconds() if old_backends else LONG_AGO
         backends = []
-        protected_addresses: set[str] = set()
         for configured in options.backends:
-            targets = list(self._resolve_targets(configured, old_backends))
-            # Browsers keep sending a tunnel's password while the tunnel is away.
-            stays_protected = not targets and configured.address in pool.protected_addresses
-            if stays_protected or any(target.guard is not None for target in targets):
-                protected_addresses.add(configured.address)
-            for target in targets:
+            for target in list(self._resolve_targets(configured, old_backends)):
                 backend = old_backends.get(target.name)
                 if backend is None or backend.target.connector != target.connector:
                     backend = Backend(pool.name, target, since)
@@ -272,7 +266,6 @@ class Proxy:
 
         for backend in old_backends.values():
             self._retire(pool, backend)
-        pool.protected_addresses = protected_addresses
         pool.configure(options, backends)
         self._health_checker.watch(pool)
 

@@ -234,14 +234,14 @@ class RequestForwarder:
             self._refuse(ADDRESS_DENIED)
             return
 
-        if pool.protected_addresses:
-            # Each attempt is checked, because a retry may go to a backend with another password.
-            guard = backend.target.guard
-            denial = None if guard is None else guard.refusal_for(self._head.headers, self._address)
-            if denial is not None:
-                self._refuse(denial)
-                return
-            # A visitor cannot choose the backend, so the pool's other backends must not get the password either.
+        # Each attempt is checked, because a retry may go to a backend with another password.
+        guard = backend.target.guard
+        denial = None if guard is None else guard.refusal_for(self._head.headers, self._address)
+        if denial is not None:
+            self._refuse(denial)
+            return
+        if guard is not None or pool.mixes_tunnels:
+            # A browser sends a tunnel's password whichever backend is chosen, and even while the tunnel is away.
             self._request_headers = headers.without_basic_credentials(self._request_headers)
 
         self._backend = backend

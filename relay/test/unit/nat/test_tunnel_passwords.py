@@ -74,6 +74,11 @@ class CheckTests(ProtectedCase):
         self.get("/", RIGHT)
         self.assertNotIn(b"authorization", self.backend_request()[2])
 
+    def test_password_is_removed_before_the_tunnel_has_ever_opened(self):
+        self.pool("tunnel:unseen", A)
+        self.get("/", RIGHT)
+        self.assertNotIn(b"authorization", self.backend_request()[2])
+
     def test_tunnel_that_returns_without_a_password_gets_credentials(self):
         self.proxy.remove_dynamic_route("shop")
         self.proxy.add_dynamic_route("shop", [DynamicBackend("one", self.shop)])
