@@ -1,8 +1,10 @@
 """Answers the ``last_values`` requests from which clients build their views. The protocol reference describes them.
 
 A request waits until its pattern has changed, or its feed has become current or ceased to be, or ``WAIT_S`` is over.
-The client then asks again, so a view has at most one page on its way. The position is in the client's cursor, because a
+The client then asks again, so a view has at most one page on its way. The client's cursor names its position, because a
 reply can be lost. Views are not stored or migrated with their session: the client opens them again.
+
+A change of a denied channel neither ends the wait nor shows in a cursor.
 
 A client may call its values current for ``WAIT_S + SLACK_S`` after the node has sent them. With ``FRESH_S``, that stays
 below the promised ten seconds.
@@ -13,6 +15,7 @@ A value that is only for other receivers replaces the previous one, so a viewer 
 from __future__ import annotations
 
 import os
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay import errors
@@ -22,6 +25,7 @@ from relay.core.last_values.feeds import NO_SPACE, Feed, LastValueFeeds
 from relay.core.last_values.view_access import RevalidateToken, ViewAccess
 from relay.core.sessions.pacing import has_capacity
 from relay.core.sessions.session import buffered_bytes
+from relay.util.bounded_table import BoundedTable
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds, names
 from relay.wire.handshake import LastValuesEnd, LastValuesOptions, read, write
@@ -41,6 +45,8 @@ SLACK_S: Final = 2.0
 IDLE_S: Final = 30.0
 """How long a view is kept without a request."""
 PEER_WAIT_S: Final = 0.1
+CURSORS_MAX: Final = 4
+"""The number of recently issued or used cursors that a view knows. Any other brings all values."""
 
 
 def continues_view(message: Message) -> bool:
@@ -59,17 +65,19 @@ def _owner_of(session: Session) -> str:
 
 
 class Position(NamedTuple):
-    """What a viewer has. A cursor is the view's key and these three numbers, separated by dots.
+    """What a viewer has.
 
     Attributes:
         number: The latest change that it has received.
         start: The log's head when its complete list began. It needs no removal from before that.
         is_current: Whether it was told that its values are current.
+        has_more: Whether it was told that further changes are waiting.
     """
 
     number: int
     start: int
     is_current: bool
+    has_more: bool = False
 
 
 class Request(NamedTuple):
@@ -84,11 +92,13 @@ class View(TimerEntry):
 
     __slots__ = (
         "_asked_s",
+        "_cursor_count",
         "_feeds",
         "_hub",
         "_key",
         "_owner",
         "_position",
+        "_positions",
         "_request",
         "_session",
         "_views",
@@ -108,13 +118,17 @@ class View(TimerEntry):
         self._key = os.urandom(8).hex()
         self._request: Request | None = None
         self._position: Position | None = None
+        self._positions: BoundedTable[str, Position] = BoundedTable(CURSORS_MAX)
+        self._cursor_count = 0
         self._asked_s = 0.0
 
     def ask(self, message: Message, options: LastValuesOptions) -> None:
         """Answer a request now or later. An earlier one that still waits is cancelled."""
         self._fail(errors.Cancelled("a later request of this view has replaced this one"))
         self._request = Request(message, options)
-        self._position = self._parse(options.cursor)
+        self._position = self._positions.get(options.cursor)
+        if self._position is not None:
+            self._positions.move_to_end(options.cursor)
         self._asked_s = self._hub.clock.seconds()
         self._hub.wheel.add(self, WAIT_S)
         self.answer_if_due()
@@ -138,6 +152,7 @@ class View(TimerEntry):
             return
         try:
             self._check_can_answer()
+            self._skip_denied_changes()
             if not is_overdue and not self._has_news():
                 self.feed.waiting[self.answer_if_due] = None
             elif has_capacity(self._session, FIRST_BYTES):
@@ -175,12 +190,25 @@ class View(TimerEntry):
         if self._views.is_open(self):  # Sending the reply may have ended the session.
             self._hub.wheel.add(self, IDLE_S)
 
-    def _parse(self, cursor: str) -> Position | None:
-        key, *numbers = cursor.split(".")
-        if key != self._key or len(numbers) != len(Position._fields) or not all(map(str.isdecimal, numbers)):
-            return None
-        number, start, is_current = map(int, numbers)
-        return Position(number, start, bool(is_current))
+    def _issue_cursor(self, position: Position) -> str:
+        self._cursor_count += 1
+        cursor = f"{self._key}.{self._cursor_count}"
+        self._positions[cursor] = position
+        return cursor
+
+    def _skip_denied_changes(self) -> None:
+        """Advance the viewer's position past the next changes, as far as they are those of denied channels."""
+        position = self._valid_position()
+        if position is None or not needs_deny_filter(self._session.identity.permissions, self.feed.pattern):
+            return
+
+        values = self.feed.log
+        number = position.number
+        for entry in islice(values.changes_after(number), self._hub.config.history.page_messages_max):
+            if not is_denied(self._session, entry.name):
+                break
+            number = entry.number
+        self._position = position._replace(number=number)
 
     def _valid_position(self) -> Position | None:
         """Return the viewer's position, or None if it needs all values."""
@@ -195,7 +223,7 @@ class View(TimerEntry):
         position = self._valid_position()
         if position is None:
             return self._may_reset()
-        if self._request.options.immediate:
+        if self._request.options.immediate or position.has_more:
             return True
         is_current = not self._feeds.stale_reason(self.feed)
         return position.number < self.feed.log.head or position.is_current != is_current
@@ -213,16 +241,17 @@ class View(TimerEntry):
         if position is None and not self._may_reset():
             raise errors.Unavailable(stale_reason)
 
-        number, start, _ = position or Position(0, values.head, False)
+        number, start, *_ = position or Position(0, values.head, False)
         sent_before = session.sent
         number = self._send_changes(seq, number, start)
 
+        has_more = number < values.head
         waited_s = self._hub.clock.seconds() - self._asked_s
         end = LastValuesEnd(
-            cursor=f"{self._key}.{number}.{start}.{not stale_reason:d}",
+            cursor=self._issue_cursor(Position(number, start, not stale_reason, has_more)),
             count=session.sent - sent_before,
             reset=position is None,
-            more=number < values.head,
+            more=has_more,
             current_ms=0 if stale_reason else int((waited_s + WAIT_S + SLACK_S) * 1000),
             reason=stale_reason,
         )

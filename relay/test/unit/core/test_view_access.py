@@ -113,8 +113,26 @@ class PermissionTests(AccessCase):
         viewer = self.open(self.connect("ann", WITHOUT_B), "room.*")
         self.assertEqual(viewer.page, ["room.a"])
         self.retain("room.b", body=b"")
-        viewer.ask()
+        viewer.ask(immediate=True)
         self.assertEqual(viewer.page, [])
+
+    def test_change_of_a_denied_channel_does_not_end_the_wait(self):
+        viewer = self.open(self.connect("ann", WITHOUT_B), "room.*")
+        self.retain("room.b")
+        self.assertEqual(viewer.ask(), "waiting")
+        self.retain("room.b")
+        self.assertEqual(viewer.result(), "waiting")
+        self.retain("room.a")
+        self.assertEqual((viewer.result(), viewer.page), ("ok", ["room.a"]))
+
+    def test_cursor_does_not_count_the_changes_of_denied_channels(self):
+        endings = set()
+        for count in (1, 5):
+            viewer = self.open(self.connect("ann", WITHOUT_B), "room.*")
+            self.retain(*["room.b"] * count)
+            viewer.ask(immediate=True)
+            endings.add(viewer.end.cursor.partition(".")[2])
+        self.assertEqual(len(endings), 1)
 
     def test_new_token_with_the_same_rights_changes_nothing(self):
         ann = self.connect("ann", READER)
