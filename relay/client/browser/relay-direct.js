@@ -72,7 +72,7 @@ export class Direct extends EventTarget {
     this._isAccepted = calling; // The node rejects the callee's frames until it has the reply to the invitation.
     this._canRejoin = ring.ways?.includes(REJOIN_WAY) ?? false;
     this._rejoinKey = calling ? `${client.session} ${ring.session}` : `${ring.session} ${client.session}`;
-    this._interruption = null; // {timer, error} from the loss of either session until the call has been rejoined.
+    this._interruption = null; // {timer, error, isDenied} from the loss of either session until the rejoin.
     this._msWithoutPath = 0;
     this._whyRelayed = "no attempt to open a direct path has finished yet";
     this._lastReport = "";
@@ -179,9 +179,9 @@ export class Direct extends EventTarget {
       if (this._interruption !== interruption) return;
       interruption.error = error;
       // An external authorizer may allow calls in one direction only, so a callee that is denied waits for the caller.
-      const isDenied = error.code === CODES.denied && this.calling;
+      if (error.code === CODES.denied) interruption.isDenied = true;
       if (error.code === CODES.gone) this._unreachable();
-      else if (error.code === CODES.conflict || isDenied) this._unreachable(error);
+      else if (error.code === CODES.conflict || (interruption.isDenied && this.calling)) this._fail(error);
       else this._scheduleRejoin(retryMs);
     }
   }
@@ -217,7 +217,8 @@ export class Direct extends EventTarget {
   /** Fails the conversation if it has been without a working path for too long. */
   _checkPath() {
     const { options, state, welcome } = this.client;
-    if (this.path === "direct" || (state === "open" && !this._interruption)) {
+    const hasAllowedPath = this.path === "direct" && !this._interruption?.isDenied;
+    if (hasAllowedPath || (state === "open" && !this._interruption)) {
       this._msWithoutPath = 0;
       return;
     }

@@ -34,6 +34,7 @@ class _Rejoiner:
 
     Attributes:
         last_error: Why the latest request failed.
+        is_denied: Whether the node has denied a request since ``start``.
     """
 
     def __init__(
@@ -48,6 +49,7 @@ class _Rejoiner:
         assert welcome is not None
         self.key = f"{welcome.session} {invite.session}" if is_caller else f"{invite.session} {welcome.session}"
         self.last_error: errors.RelayError | None = None
+        self.is_denied = False
         self._driver = driver
         self._invite = invite
         self._is_caller = is_caller
@@ -63,6 +65,7 @@ class _Rejoiner:
         """Send requests, with exponential backoff, until one is answered or ``stop`` is called."""
         self._is_running = True
         self.last_error = None
+        self.is_denied = False
         self._delay_s = _CALLER_DELAY_S if self._is_caller else _CALLEE_DELAY_S
         self._timers.after("request", self._delay_s, self._send_request)
 
@@ -108,10 +111,11 @@ class _Rejoiner:
             return
 
         # An external authorizer may allow calls in one direction only, so a callee that is denied waits for the caller.
-        is_denied = isinstance(error, errors.Denied) and self._is_caller
+        if isinstance(error, errors.Denied):
+            self.is_denied = True
         if isinstance(error, errors.Gone):
             self._on_refused(None)
-        elif isinstance(error, errors.Conflict) or is_denied:
+        elif isinstance(error, errors.Conflict) or (self.is_denied and self._is_caller):
             self._on_refused(error)
         else:
             self.last_error = error

@@ -195,6 +195,8 @@ class Direct:
 
     def _handle_refused_rejoin(self, error: RelayError | None) -> None:
         self.paths.unreachable(error)
+        if error is not None:
+            self.paths.end(error)  # An open direct path must not outlast the permission for it.
 
 
 class ConversationListener:

@@ -9,7 +9,8 @@ attempt a number (``generation``). When the other client sees a higher number, i
 starts a new one.
 
 If either client loses its session, the relayed path is *interrupted* until the clients have rejoined the call. A
-conversation fails if it has no working path for ``rejoin_timeout_s``.
+conversation fails if it has no working path for ``rejoin_timeout_s``. A direct path does not count while the node
+denies the rejoining.
 """
 
 from __future__ import annotations
@@ -403,7 +404,8 @@ class PathSelector:
             self._welcome = link.welcome
             self._reset_backoff()
 
-        if self.direct or (link.state == "ready" and not self._is_interrupted):
+        is_denied = self._is_interrupted and self._rejoiner is not None and self._rejoiner.is_denied
+        if (self.direct and not is_denied) or (link.state == "ready" and not self._is_interrupted):
             self._seconds_without_path = 0.0
             return
 

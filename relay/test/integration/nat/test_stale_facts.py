@@ -11,6 +11,7 @@ from relay.client.direct import path_selection
 from relay.client.direct.signaling import NodeSignaling
 from relay.client.tunnels import mux_session, tunnels, udp_flows
 from relay.client.tunnels.options import Exposure
+from relay.errors import Denied
 from relay.test.support.fixtures.tunnel import Scene, asyncio_test, greeting_service
 from relay.test.support.polling import until
 from relay.wire.signaling import CallInvite
@@ -87,6 +88,29 @@ class ConversationTests(Scene):
         callee = await self.client(self._testMethodName)
         callee.on_direct(lambda direct: None)
         return await self.ann.direct(callee.welcome.user)
+
+    async def deny_rejoining(self, direct):
+        """Interrupt a conversation that has a direct path, deny its requests to rejoin, and return how it ends."""
+        await until(lambda: direct.path == "direct")
+        self.patch(direct._rejoiner, "_send_request", lambda: direct._rejoiner.fail(Denied("no permission")))
+        self.patch(direct.paths, "_send_end", lambda error: None)  # The other client does not help to end it.
+        direct.paths.interrupt_relaying()
+        await until(lambda: direct.paths.over)
+        return await direct.wait_closed()
+
+    @asyncio_test
+    async def test_direct_path_ends_when_the_caller_is_denied(self):
+        self.assertIsInstance(await self.deny_rejoining(await self.open_conversation()), Denied)
+
+    @asyncio_test
+    async def test_direct_path_ends_when_the_callee_stays_denied(self):
+        accepted = []
+        callee = await self.client(self._testMethodName)
+        callee.on_direct(accepted.append)
+        await (await self.client("ann")).direct(callee.welcome.user)
+        (direct,) = await until(lambda: accepted)
+        direct.paths._options = msgspec.structs.replace(direct.paths._options, rejoin_timeout_s=0.1)
+        self.assertIn("no permission", str(await self.deny_rejoining(direct)))
 
     async def signaling_for(self, invite):
         client = await self.client("ann")

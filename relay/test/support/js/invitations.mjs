@@ -1,10 +1,11 @@
 // node invitations.mjs MODULES WS_URL: checks who gets an invitation, and with which servers. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { reset } from "./module_tools.mjs";
 
 const [modules, url] = process.argv.slice(2);
-const { connect } = await import(`${modules}/relay.js`);
+const { ErrorCode, RelayError, connect } = await import(`${modules}/relay.js`);
 const { sendFile } = await import(`${modules}/relay-files.js`);
 
 const clients = [];
@@ -103,6 +104,37 @@ async function invitationOfALostSessionStartsNoConversation() {
   assert.equal(taken.length, 0);
 }
 
+/** Returns a conversation that seems to have a direct path, and whose requests to rejoin the node denies. */
+async function deniedConversation(user, side) {
+  const [caller, callee] = [await clientOf(`${user}-caller`), await clientOf(user, { rejoinTimeoutMs: 1 })];
+  const accepted = Promise.withResolvers();
+  await callee.onDirect(accepted.resolve);
+  const direct = { caller: await caller.direct(user), callee: await accepted.promise }[side];
+  const call = direct.client.call.bind(direct.client);
+  const denial = new RelayError("no permission", ErrorCode.DENIED);
+  direct.client.call = (name, ...rest) => (name === "$direct.rejoin" ? Promise.reject(denial) : call(name, ...rest));
+  Object.defineProperty(direct, "path", { get: () => "direct", set() {} });
+  return direct;
+}
+
+async function directPathEndsWithItsPermission() {
+  for (const side of ["caller", "callee"]) {
+    const direct = await deniedConversation(`denied-${side}`, side);
+    direct._interrupt();
+    const [{ detail }] = await once(direct, "closed", { signal: AbortSignal.timeout(30_000) });
+    assert.match(detail.error.message, /no permission/);
+  }
+}
+
+async function callerWhoLacksCallRunsNoProcedure() {
+  const standby = await clientOf("standby");
+  await standby.register("refund", () => "done");
+  assert.ok(standby.procedures.findHandler({ name: "refund" }));
+  assert.equal(standby.procedures.findHandler({ name: "refund", lacks_call: true }), undefined);
+}
+
+await directPathEndsWithItsPermission();
+await callerWhoLacksCallRunsNoProcedure();
 await invitationOfALostSessionStartsNoConversation();
 await falsyVerdictDeclines();
 await strictAccessCannotBeTurnedOff();
