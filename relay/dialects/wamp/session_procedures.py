@@ -4,8 +4,8 @@ wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)
 wamp.session.flush_testaments(scope=)
 wamp.subscription.get_events(subscription, limit=, reverse=, after_publication=, before_publication=, …)
 
-``get_events`` refuses a lower bound from another epoch, because its offset could skip events. The epoch of an upper
-bound is ignored.
+``get_events`` refuses a publication ID from another epoch, because its offset could skip events. A plain list cannot
+say that it is only a part, so the call reads pages until it has ``limit`` events or reaches the end, or else fails.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from relay.dialects.wamp.broker import NO_OPTIONS, NOTHING, OFFSETS, Requested, 
 from relay.dialects.wamp.match_table import MatchEntry
 from relay.dialects.wamp.messages import ID_MAX, Call, PublishOptions
 from relay.dialects.wamp.uris import EXACT
-from relay.errors import BadBody, BadName, Denied
+from relay.errors import BadBody, BadName, Denied, LimitExceeded
 from relay.wire import kinds
 from relay.wire.handshake import HistoryEnd, HistoryOptions, read, write
 from relay.wire.message import Message
@@ -37,6 +37,8 @@ GET_EVENTS: Final = "wamp.subscription.get_events"
 DESTROYED: Final = "destroyed"
 SCAN_MAX: Final = 10_000
 """The maximum number of publications to scan when filtering by end time."""
+PAGES_MAX: Final = 100
+"""The maximum number of pages that one call reads."""
 SCOPES: Final = {DESTROYED: math.inf, "detached": 0.0}
 """For each testament scope, the seconds from losing the connection to publishing the testament.
 
@@ -90,7 +92,8 @@ class EventHistoryResult(msgspec.Struct):
     """The result of a GET_EVENTS call while its events are being collected.
 
     Attributes:
-        start_ids: The publication IDs that must be from the history's current epoch.
+        bound_ids: The publication IDs that must be from the history's current epoch.
+        collected_bytes: The size of the payloads in ``collected``.
         last_offset: The offset of the last event that was collected.
         is_over_limit: Whether an event was left out because of ``limit``.
         is_past_end: Whether the scan has passed ``until_ms``, so that the following pages have no events either.
@@ -101,12 +104,14 @@ class EventHistoryResult(msgspec.Struct):
     topic: str
     limit: int
     until_ms: float
-    start_ids: tuple[int, ...]
+    bound_ids: tuple[int, ...]
     is_paged: bool
     is_newest_first: bool
     channel: str
     options: HistoryOptions
     collected: list[Any] = msgspec.field(default_factory=list)
+    collected_bytes: int = 0
+    pages: int = 1
     last_offset: int = 0
     is_over_limit: bool = False
     is_past_end: bool = False
@@ -139,7 +144,7 @@ class SessionProcedures:
             return None
         try:
             return handler(message)
-        except (BadBody, BadName, Denied) as error:
+        except (BadBody, BadName, Denied, LimitExceeded) as error:
             is_testament_error = self._is_crossbar_exact and isinstance(error, _UnknownScope)
             uri = errors.TESTAMENT_ERROR if is_testament_error else errors.URIS[error.code]
             self.wamp.refuse(Call, message.request, uri, str(error))
@@ -227,10 +232,15 @@ class SessionProcedures:
             fresh=True,  # WAMP has no way to mark a page as stale.
         )
 
-        start_ids = (arguments.after_publication, arguments.from_publication)
+        bound_ids = (
+            arguments.after_publication,
+            arguments.from_publication,
+            arguments.before_publication,
+            arguments.until_publication,
+        )
         topic = self.wamp.spelling.uri_of(name)
         events = EventHistoryResult(
-            message.request, entry, topic, limit, until, start_ids, arguments.paged, is_newest_first, name, options
+            message.request, entry, topic, limit, until, bound_ids, arguments.paged, is_newest_first, name, options
         )
         return (self._request_history(events),)
 
@@ -277,22 +287,21 @@ class SessionProcedures:
             self.wamp.setting.warn("wamp event", f"{text}: {reason}")
             return
         events.collected.append(entry)
+        events.collected_bytes += len(message.body)
 
     def _send_events(self, events: EventHistoryResult, end: HistoryEnd) -> None:
-        for start_id in events.start_ids:
+        for bound_id in events.bound_ids:
             # An offset from another epoch can skip any number of events. A bare offset, such as 0, names no epoch.
-            if start_id >= OFFSETS and start_id // OFFSETS != epoch_hash_of(end.epoch):
+            if bound_id >= OFFSETS and bound_id // OFFSETS != epoch_hash_of(end.epoch):
                 reason = (
-                    f"publication {start_id} is not from the current history of {events.topic}, which may have lost "
+                    f"publication {bound_id} is not from the current history of {events.topic}, which may have lost "
                     "events or started again; repeat the call without that ID"
                 )
                 self.wamp.refuse(Call, events.request, errors.HISTORY_UNAVAILABLE, reason)
                 return
 
-        if end.next and not events.collected and not events.is_paged and events.options.limit < SCAN_MAX:
-            # Every publication was skipped. A client would take an empty list for the end, so scan a whole page.
-            events.options = msgspec.structs.replace(events.options, limit=SCAN_MAX)
-            self.wamp.tell_core(self._request_history(events))
+        if not events.is_paged and _next_id(events, end) is not None and len(events.collected) < events.limit:
+            self._read_next_page(events, end)
             return
 
         result = {"events": events.collected, "next": _next_id(events, end)} if events.is_paged else events.collected
@@ -303,6 +312,18 @@ class SessionProcedures:
                 self.wamp.refuse_oversized(Call, events.request)
         except BadBody as error:
             self.wamp.refuse(Call, events.request, errors.URIS[error.code], str(error))
+
+    def _read_next_page(self, events: EventHistoryResult, end: HistoryEnd) -> None:
+        if events.pages >= PAGES_MAX or events.collected_bytes > self.wamp.setting.limits.frame_bytes_max:
+            reason = f"too many events of {events.topic} for one call; lower its limit, or pass paged=true"
+            self.wamp.refuse(Call, events.request, errors.uri_for(LimitExceeded.code), reason)
+            return
+
+        events.pages += 1
+        events.bound_ids = (_publication_id(end, end.next),)  # The next page must be from the same epoch.
+        position = {"before" if events.is_newest_first else "after": end.next}
+        events.options = msgspec.structs.replace(events.options, limit=SCAN_MAX, **position)
+        self.wamp.tell_core(self._request_history(events))
 
     def _describe_as_crossbar(self, topic: str, encoded: EncodedMessage, parts: payload.Parts) -> dict[str, Any]:
         """Describe a stored event. Unlike Crossbar, this names its publisher only if subscribers were told it too."""
@@ -342,6 +363,10 @@ def _next_id(events: EventHistoryResult, end: HistoryEnd) -> int | None:
         offset = end.next
     else:
         return None
+    return _publication_id(end, offset)
+
+
+def _publication_id(end: HistoryEnd, offset: int) -> int:
     return epoch_hash_of(end.epoch) * OFFSETS + offset % OFFSETS
 
 

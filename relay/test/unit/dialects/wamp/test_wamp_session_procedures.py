@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import ChannelHistory, ChannelRule, Config, Wamp
+from relay.config import ChannelHistory, ChannelRule, Config, Limits, Wamp
 from relay.config.history import HistoryLimits
+from relay.dialects.wamp import session_procedures
+from relay.dialects.wamp.broker import OFFSETS
+from relay.dialects.wamp.errors import HISTORY_UNAVAILABLE, uri_for
+from relay.errors import LimitExceeded
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.support.samples.wamp_codes import CALL, ERROR, EVENT, GOODBYE, PUBLISH, RESULT, SUBSCRIBE, SUBSCRIBED
@@ -201,8 +205,8 @@ class MalformedHistoryTests(SynchronousTestCase):
     def test_skipped_publications_do_not_end_the_history(self):
         self.assertEqual(self.get_first_event(malformed_count=2), [[1]])
 
-    def test_scan_stops_after_one_page(self):
-        self.assertEqual(self.get_first_event(malformed_count=5), [])
+    def test_scan_continues_after_a_page_without_events(self):
+        self.assertEqual(self.get_first_event(malformed_count=12), [[1]])
 
 
 class PagedHistoryTests(SynchronousTestCase):
@@ -230,8 +234,34 @@ class PagedHistoryTests(SynchronousTestCase):
         cursor = "before_publication" if options.get("reverse") else "after_publication"
         return [numbers, *self.pages(**options | {cursor: page["next"]})]
 
-    def test_plain_result_is_a_list(self):
-        self.assertEqual([event["args"] for event in self.get_events(limit=100)], [[0], [1], [2]])
+    def numbers(self, **options):
+        return [event["args"][0] for event in self.get_events(**options)]
+
+    def assert_fails(self, uri, **options):
+        response = self.client.ask(CALL, {}, "wamp.subscription.get_events", [self.subscription], options)
+        self.assertEqual((response[0], response[4]), (ERROR, uri))
+
+    def test_plain_result_has_all_pages(self):
+        self.assertEqual(self.numbers(limit=100), [0, 1, 2, 3, 4])
+
+    def test_plain_result_ends_at_the_limit(self):
+        self.assertEqual(self.numbers(limit=4, reverse=True), [4, 3, 2, 1])
+
+    def test_plain_result_has_the_events_behind_a_page_of_newer_ones(self):
+        self.assertEqual(self.numbers(reverse=True, until_time=self.times[1]), [1, 0])
+
+    def test_call_that_needs_too_many_pages_fails(self):
+        self.patch(session_procedures, "PAGES_MAX", 1)
+        self.assert_fails(uri_for(LimitExceeded.code), limit=100)
+
+    def test_call_that_needs_too_many_bytes_fails(self):
+        for _ in range(30):
+            self.client.ask(PUBLISH, {"acknowledge": True}, "kept", ["x" * (Limits().frame_bytes_max // 20)])
+        self.assert_fails(uri_for(LimitExceeded.code), limit=100)
+
+    def test_upper_bound_from_another_epoch_fails(self):
+        newest = self.get_events(reverse=True)[0]["publication"]
+        self.assert_fails(HISTORY_UNAVAILABLE, before_publication=newest ^ OFFSETS)
 
     def test_result_that_the_node_has_cut_short_says_so(self):
         self.assertEqual(self.pages(limit=100), [[0, 1, 2], [3, 4]])
