@@ -349,7 +349,8 @@ class SessionManager:
                 error=str(error),
             )
             return None
-        if can_resume(session, received):
+        may_have_lost_frames = getattr(session.protocol_state, "may_have_lost_frames", False)  # It is optional.
+        if can_resume(session, received) and not may_have_lost_frames:
             return session
         if received <= session.sent:
             self.close(session, kinds.REPLACED, "it cannot be resumed; a new session replaces it")

@@ -247,8 +247,8 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         message = shared.message
         kind = message.kind
         session_state = self.session_state if kind >= kinds.SESSION_KIND_MIN else None
-        if session_state is not None and not session_state.count_frame(message):
-            return
+        if session_state is not None:
+            session_state.count_frame(message)
 
         if kind == kinds.EVENT:
             self.broker.event(shared, key, flags)

@@ -8,7 +8,7 @@ WAMP clients do not acknowledge messages. Instead, a pong proves that everything
 A *session frame* is a message to the client that relay counts, so that the message can be replayed.
 
 When a client resumes its session, the events that were sent after the last answered ping are replayed. Clients treat a
-duplicate result or invocation as a protocol violation, so those are sent only once and may be lost with the connection.
+duplicate result or invocation as a protocol violation, so a session with an unconfirmed one cannot be resumed.
 
 A replayed event can get a new publication ID, because no ID is kept with an unacknowledged publication that has no
 history.
@@ -38,13 +38,13 @@ class WampSessionState:
     Attributes:
         token: The token with which the client resumes.
         position: The position within the session of the last frame written on this connection.
-        _seen: The highest position written on any connection.
+        _last_unrepeatable: The position of the last frame that was written and is no event.
     """
 
     __slots__ = (
+        "_last_unrepeatable",
         "_ping_position",
         "_received",
-        "_seen",
         "broker",
         "dealer",
         "position",
@@ -69,7 +69,7 @@ class WampSessionState:
         self.spelling = spelling
         self.token = ""
         self.position = 0
-        self._seen = 0
+        self._last_unrepeatable = 0
         self._received = 0
         self._ping_position: int | None = None
 
@@ -77,6 +77,11 @@ class WampSessionState:
     def received(self) -> int:
         """The number of session frames that a pong has confirmed."""
         return self._received
+
+    @property
+    def may_have_lost_frames(self) -> bool:
+        """Whether a frame that cannot be replayed is unconfirmed, so that the client might wait for it for ever."""
+        return self._last_unrepeatable > self._received
 
     def can_receive(self, message: Message) -> bool:
         """Return whether the client can be sent a direct message or a call when it resumes."""
@@ -91,18 +96,15 @@ class WampSessionState:
         self.position = self._received
         self._ping_position = None
 
-    def count_frame(self, message: Message) -> bool:
-        """Count the next session frame, and return whether it should be written."""
+    def count_frame(self, message: Message) -> None:
+        """Count the next session frame."""
         self.position += 1
-        if self.position > self._seen:
-            self._seen = self.position
-            return True
-        return message.kind == kinds.EVENT
+        if message.kind != kinds.EVENT:
+            self._last_unrepeatable = self.position
 
     def skip(self, frames: int) -> None:
         """Count ``frames`` session frames that could not be encoded for WAMP."""
         self.position += frames
-        self._seen = max(self._seen, self.position)
 
     def should_ping(self) -> bool:
         """Return whether to send a ping now.

@@ -59,15 +59,32 @@ class ResumeTests(SynchronousTestCase):
         resumed.transport.lose()
         self.assertEqual(len(self.reconnect().heard_first), 1)
 
-    def test_replies_and_calls_are_not_repeated(self) -> None:
-        """Clients treat a duplicate as a protocol violation."""
+    def test_session_with_an_unconfirmed_result_is_replaced(self) -> None:
+        """The result may be lost, and clients treat a duplicate as a protocol violation."""
         self.one.register("p")
+        self.one.pong()
         self.one.send(CALL, 5, {}, "wamp.session.count")
-        self.two.send(CALL, 9, {}, "p")
-        self.assertEqual([message[0] for message in self.one.receive()], [RESULT, INVOCATION])
+        self.assertEqual([message[0] for message in self.one.receive()], [RESULT])
         self.one.transport.lose()
+        successor = self.reconnect()
+        self.assertEqual((successor.welcome["resumed"], successor.heard_first[1:]), (False, []))
+        successor.register("p")
+
+    def test_session_with_an_unconfirmed_invocation_is_replaced(self) -> None:
+        self.one.register("p")
+        self.one.pong()
+        self.two.send(CALL, 9, {}, "p")
+        self.assertEqual([message[0] for message in self.one.receive()], [INVOCATION])
+        self.assertFalse(self.reconnect().welcome["resumed"])
         self.assertEqual(self.two.receive()[0][4], "wamp.error.canceled")
-        self.assertEqual(self.reconnect().heard_first[1:], [])
+
+    def test_result_that_comes_during_the_outage_is_delivered(self) -> None:
+        self.two.register("p")
+        self.one.send(CALL, 5, {}, "p")
+        ((_, request, _, _),) = self.two.receive()
+        self.one.transport.lose()
+        self.two.send(YIELD, request, {}, ["late"])
+        self.assertEqual(self.reconnect().heard_first[1:], [[RESULT, 5, {}, ["late"]]])
 
     def test_displaced_callee_is_told(self) -> None:
         core = self.node.core
@@ -76,6 +93,7 @@ class ResumeTests(SynchronousTestCase):
         roles = {"callee": {"features": {"registration_revocation": True}}}
         self.one = self.node.client(roles, resumable=True)
         registration = self.one.register("p")
+        self.one.pong()
         self.one.transport.lose()
         self.node.client().register("p")
         _, (code, _, details) = self.reconnect(roles=roles).heard_first
