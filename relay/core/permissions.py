@@ -303,7 +303,10 @@ class _RuleWithExceptions(Rule):
         return tuple(filter(self.allows, super().narrow(wanted)))
 
     def narrow_filtered(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(filter(self.allows_filtered, super().narrow(wanted)))
+        # A pattern that reaches into ``user_channels`` stays, although it will be refused. Leaving it out would
+        # silently omit the channels in it that are allowed.
+        parts = [part for part in super().narrow(wanted) if not any(covers(pattern, part) for pattern in self._denied)]
+        return tuple(part for part in parts if is_pattern(part) or self._allows_ignoring_deny(part))
 
     def __str__(self) -> str:
         exceptions = list(self._denied[:SHOWN_MAX])

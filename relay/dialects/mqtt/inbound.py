@@ -72,7 +72,7 @@ _match_plain_topic: Final = re.compile(rb"[\w/:@=-]{1,%d}" % NAME_BYTES_MAX).ful
 
 
 def _cache_topic(topic: bytes, name: str) -> None:
-    if topic in _BIRTH_TOPICS:
+    if topic in _BIRTH_TOPICS or b"%" in topic:  # Whether an escape is ambiguous depends on the client.
         return
     if len(CHANNELS_BY_TOPIC) >= TOPICS_KNOWN_MAX:
         CHANNELS_BY_TOPIC.clear()
@@ -241,6 +241,9 @@ class InboundPublishes:
             if topic.count("/") >= self._options.levels_max:
                 raise BadName(f"the topic has more than {self._options.levels_max} levels (mqtt.levels_max)")
             name = name_of(topic)
+            ambiguous_topics = self.session_state.subscriptions.ambiguous_topics
+            if ambiguous_topics is not None and topic in ambiguous_topics:
+                raise BadName(f"MQTT cannot publish to {ambiguous_topics[topic]}; rename it without +, #, / or %")
             if properties and self.calls.is_call(name, properties):
                 return self._start_call(name, packet)
             if self.birth is not None:

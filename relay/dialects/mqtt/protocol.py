@@ -265,7 +265,7 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
 
     def _handle_ping(self, packet: Ping) -> Iterable[Message]:
         self._inbound.output.write(PING_RESPONSE)
-        return NOTHING
+        return self._requests.withdraw_abandoned_parts()  # A refusal that has come late cannot yield requests itself.
 
     def _handle_disconnect(self, packet: Disconnect) -> Iterable[Message]:
         expiry_s = packet.properties.get(codec.SESSION_EXPIRY)

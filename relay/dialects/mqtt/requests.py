@@ -20,11 +20,12 @@ from relay.dialects.mqtt.connect import TOKEN
 from relay.dialects.mqtt.delivery_options import MqttSubscription
 from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, SubscriptionRequest, Unsubscribe
 from relay.dialects.mqtt.topics import HIDDEN, RESERVED_PREFIX, RESPONSE_PREFIX, SYSTEM, TopicFilter, filter_of
-from relay.errors import BadName, Denied, LimitExceeded, RelayError, Unavailable
+from relay.errors import BadName, Denied, LimitExceeded, RelayError
 from relay.wire import kinds
 from relay.wire._subscribe_fields import WHEN_ACKNOWLEDGED
 from relay.wire.handshake import RefreshOptions, write
 from relay.wire.message import Message
+from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
@@ -41,7 +42,7 @@ RETAINED_OPTIONS: Final = b'{"retained":true}'
 class PendingAck:
     """A SUBACK or UNSUBACK being assembled: its reason ``codes``, and the number of responses still ``missing``."""
 
-    __slots__ = ("_waiters", "codes", "first", "id", "missing", "undecided")
+    __slots__ = ("_waiters", "codes", "first", "id", "missing")
 
     def __init__(self, first: int, packet_id: int) -> None:
         self.first = first
@@ -49,8 +50,6 @@ class PendingAck:
         self.codes: list[int] = []
         self.missing = 0
         self._waiters: list[Callable[[], object]] | None = []
-        self.undecided: dict[int, int] = {}
-        """For each filter that is not yet accepted or refused, by index, the number of its unanswered requests."""
 
     def when_finished(self, function: Callable[[], object]) -> None:
         """Call ``function`` once the acknowledgement has been sent or abandoned."""
@@ -67,20 +66,38 @@ class PendingAck:
             function()
 
 
+class PendingFilter(msgspec.Struct):
+    """A topic filter whose parts the core is deciding on.
+
+    Attributes:
+        code_index: The index of its reason code in the SUBACK.
+        missing: The number of parts without a response.
+        accepted: The parts that the core has subscribed to.
+        refusal: The reason code of the last part that was refused.
+        is_incomplete: Whether a refused part may have topics that the client is allowed to read.
+    """
+
+    subscription: MqttSubscription
+    code_index: int
+    missing: int
+    accepted: list[str] = []
+    refusal: int = REFUSED
+    is_incomplete: bool = False
+    needs_reconnect: bool = False
+
+
 class PendingRequest(msgspec.Struct, frozen=True):
     """A pending subscribe or unsubscribe request to the core.
 
     Attributes:
         name: The channel or pattern.
         ack: The acknowledgement that the request contributes to.
-        code_index: The index of its reason code in that acknowledgement.
-        subscription: The subscription that this request helps to decide, or None if a failure affects none.
+        filter: The filter of which it is a part, or None if it unsubscribes.
     """
 
     name: str
     ack: PendingAck
-    code_index: int = 0
-    subscription: MqttSubscription | None = None
+    filter: PendingFilter | None = None
     wants_retained: bool = False
     """Whether to send retained messages."""
 
@@ -96,6 +113,7 @@ class SubscribeHandler:
     """
 
     __slots__ = (
+        "_abandoned_parts",
         "_bridge",
         "_last_accepted",
         "_options",
@@ -127,6 +145,8 @@ class SubscribeHandler:
         self.refusal = ""
         self._pending: dict[int, PendingRequest] = {}
         """The requests that an acknowledgement is waiting for, by sequence number."""
+        self._abandoned_parts: list[str] = []
+        """What the core has subscribed to for filters that were then refused."""
         self._last_accepted: dict[str, MqttSubscription | None] = {}
         """For each filter that is being decided, the subscription to go back to if it is refused."""
 
@@ -146,7 +166,7 @@ class SubscribeHandler:
             self._send_ack(ack)
 
         for request in requests:
-            if ack.codes[request.code_index] < REFUSED:
+            if request.filter is not None and not request.filter.is_incomplete:
                 body = RETAINED_OPTIONS if request.wants_retained else b""
                 if packet.token:
                     body = msgspec.json.encode({"retained": request.wants_retained, "token": packet.token})
@@ -155,7 +175,15 @@ class SubscribeHandler:
                     message.fields = {WHEN_ACKNOWLEDGED: ack.when_finished}
                 yield message
             else:
-                self._count_response(ack)  # Its filter has already failed, so the request is not made.
+                self._finish_request(request)  # Its filter has already failed, so the request is not made.
+        yield from self.withdraw_abandoned_parts()
+
+    def withdraw_abandoned_parts(self) -> Iterator[Message]:
+        """Yield the requests that take back the accepted parts of refused filters. Their events are not delivered."""
+        while self._abandoned_parts:
+            name = self._abandoned_parts.pop()
+            if not self.session_state.subscriptions.uses(name):
+                yield Message(kinds.UNSUBSCRIBE, name)
 
     def restore_system_topics(self) -> Iterator[Message]:
         """Yield the request that renews a loaded session's ``$SYS`` subscription. The core checks it like any other."""
@@ -171,9 +199,8 @@ class SubscribeHandler:
     def _subscribe_requests(self, packet: Subscribe, ack: PendingAck, identity: Any) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
 
-        A topic filter can map to two patterns. For example, ``a/#`` maps to ``a.**`` and ``a``. Only the first pattern
-        decides whether the subscription succeeds, so ``a/#`` is accepted even if access to ``a`` is denied. A filter
-        that was narrowed to the client's permissions has no main pattern, and is accepted if any succeeds.
+        A topic filter can map to several patterns, its *parts*. For example, ``a/#`` maps to ``a.**`` and ``a``, and
+        a filter that is narrowed to the client's permissions has a part for each of them.
         """
         for index, request in enumerate(packet.requests):
             try:
@@ -198,11 +225,10 @@ class SubscribeHandler:
             subscription = MqttSubscription(topic_filter, request, packet.number)
             self._last_accepted.setdefault(request.filter, self.session_state.subscriptions.get(request.filter))
             self.session_state.subscriptions.add(subscription)
-            deciding_names = topic_filter.core_names if topic_filter.narrowed else topic_filter.core_names[:1]
-            ack.undecided[index] = len(deciding_names)
-            for name in topic_filter.core_names:
-                decided = subscription if name in deciding_names else None
-                yield PendingRequest(name, ack, index, decided, wants_retained)
+            pending_filter = PendingFilter(subscription, index, len(topic_filter.core_names))
+            # Patterns come first, because a guard refuses them at once, and no hook need then be asked about the rest.
+            for name in sorted(topic_filter.core_names, key=is_pattern, reverse=True):
+                yield PendingRequest(name, ack, pending_filter, wants_retained)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
         """Yield the requests for an UNSUBSCRIBE packet."""
@@ -237,8 +263,15 @@ class SubscribeHandler:
         if pending is None:
             return
 
-        if pending.subscription is not None and self._decide_filter(pending, reply):
-            self._settle_subscription(pending.subscription, is_accepted=reply.kind != kinds.ERROR)
+        if pending.filter is not None:
+            self._note_response(pending, pending.filter, reply)
+        self._finish_request(pending)
+
+    def _finish_request(self, pending: PendingRequest) -> None:
+        if pending.filter is not None:
+            pending.filter.missing -= 1
+            if not pending.filter.missing:
+                self._decide_filter(pending.ack, pending.filter)
         self._count_response(pending.ack)
 
     def _count_response(self, ack: PendingAck) -> None:
@@ -246,28 +279,41 @@ class SubscribeHandler:
         if not ack.missing:
             self._send_ack(ack)
 
-    def _decide_filter(self, pending: PendingRequest, reply: Message) -> bool:
-        """Apply the response about one of a filter's patterns. Return whether it decides the filter's reason code."""
-        ack = pending.ack
-        index = pending.code_index
-        is_unavailable = reply.get(kinds.ERROR_CODE) == Unavailable.code
-        if index not in ack.undecided:
-            if is_unavailable and ack.codes[index] < REFUSED:
-                # The filter was accepted for another pattern, which cannot be taken back. SUBACK must fail as well,
-                # or a client that resumes its session would see no reason to subscribe again.
-                ack.codes[index] = codes.OF_ERRORS.get(Unavailable.code, codes.UNSPECIFIED)
-                self.output.disconnect(kinds.UNAVAILABLE, f"{pending.name} is unavailable; subscribe again")
-            return False
+    def _note_response(self, pending: PendingRequest, pending_filter: PendingFilter, reply: Message) -> None:
+        """Record the response about one part of a filter."""
+        if reply.kind != kinds.ERROR:
+            pending_filter.accepted.append(pending.name)
+            if reply.get(kinds.LEVEL) is not None:
+                index = pending_filter.code_index
+                pending.ack.codes[index] = min(pending.ack.codes[index], reply.get(kinds.LEVEL))
+            return
 
-        if reply.kind == kinds.ERROR:
-            ack.undecided[index] -= 1
-            if ack.undecided[index] and not is_unavailable:
-                return False
-            ack.codes[index] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
-        elif reply.get(kinds.LEVEL) is not None:
-            ack.codes[index] = min(ack.codes[index], reply.get(kinds.LEVEL))
-        del ack.undecided[index]
-        return True
+        error_code = reply.get(kinds.ERROR_CODE)
+        pending_filter.refusal = codes.OF_ERRORS.get(error_code, codes.UNSPECIFIED)
+        # Only a lasting refusal of one topic says that the client may not read it. A pattern is also refused if it
+        # merely overlaps a guard.
+        is_temporary = bool(reply.get(kinds.TEMPORARY))
+        if is_temporary or error_code == LimitExceeded.code or is_pattern(pending.name):
+            pending_filter.is_incomplete = True
+        if is_temporary and pending_filter.accepted:
+            # A client that resumes its session would see no reason to subscribe again.
+            pending_filter.needs_reconnect = True
+
+    def _decide_filter(self, ack: PendingAck, pending_filter: PendingFilter) -> None:
+        """Accept a filter unless it would omit topics that the client may read, or deliver none."""
+        is_accepted = bool(pending_filter.accepted) and not pending_filter.is_incomplete
+        if not is_accepted:
+            ack.codes[pending_filter.code_index] = pending_filter.refusal
+        if pending_filter.needs_reconnect:
+            # The connection closes before the accepted parts could be taken back.
+            self._settle_subscription(pending_filter.subscription, is_accepted=True)
+            text = pending_filter.subscription.request.filter
+            self.output.disconnect(kinds.UNAVAILABLE, f"a part of {text} is unavailable; subscribe again")
+            return
+
+        self._settle_subscription(pending_filter.subscription, is_accepted)
+        if not is_accepted:
+            self._abandoned_parts += pending_filter.accepted
 
     def _settle_subscription(self, subscription: MqttSubscription, is_accepted: bool) -> None:
         """Keep a subscription that was added in advance, or go back to the earlier one, which the core still has."""
@@ -341,7 +387,8 @@ def _readable_part(topic_filter: TopicFilter, identity: Any) -> TopicFilter:
     if topic_filter.shared or topic_filter.core_names[0].startswith(RESERVED_PREFIX):
         return topic_filter
     readable = identity.permissions._narrow_subscription(topic_filter.core_names)
-    if topic_filter.core_names[0] in readable:
+    main_part, *parents = topic_filter.core_names
+    if main_part in readable and all(parent in readable or not is_pattern(parent) for parent in parents):
         return topic_filter
     return topic_filter.narrowed_to(
         tuple(pattern for pattern in readable if not (topic_filter.starts_with_wildcard and pattern.startswith(HIDDEN)))

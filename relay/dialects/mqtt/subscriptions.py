@@ -18,11 +18,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from relay.dialects.mqtt.delivery_options import DeliveryOptions, MqttSubscription, combine_options
-from relay.dialects.mqtt.topics import HIDDEN, SYSTEM
+from relay.dialects.mqtt.topics import HIDDEN, SYSTEM, topic_of
+from relay.util.bounded_table import BoundedTable
 from relay.wire import kinds, names
 from relay.wire.message import Message
 from relay.wire.names import PatternTable
 
+AMBIGUOUS_TOPICS_MAX: Final = 100
 GRANTS_KNOWN_MAX: Final = 100
 """The size of each client's cache of delivery options. It is cleared when full, and when subscriptions change."""
 
@@ -34,7 +36,17 @@ class Subscriptions:
     ``DialectProtocol.ready``). It is cleared together with the cache of delivery options.
     """
 
-    __slots__ = ("_by_core_name", "_entries", "_exact", "_options_cache", "_patterns", "_use_counts", "dumped", "ready")
+    __slots__ = (
+        "_by_core_name",
+        "_entries",
+        "_exact",
+        "_options_cache",
+        "_patterns",
+        "_use_counts",
+        "ambiguous_topics",
+        "dumped",
+        "ready",
+    )
 
     def __init__(self) -> None:
         self._entries: dict[str, MqttSubscription] = {}
@@ -46,6 +58,8 @@ class Subscriptions:
         """The most recent subscription for each of the core's names and patterns."""
         self._options_cache: dict[str, DeliveryOptions | None] = {}
         self.ready: dict[str, int] = {}
+        self.ambiguous_topics: BoundedTable[str, str] | None = None
+        """The channel of each topic that the client was shown, and that would lead it to another channel."""
         self.dumped: dict[str, bytes] | None = None
         """The subscriptions' parts of the stored session, or None if they have changed since they were encoded."""
 
@@ -61,6 +75,10 @@ class Subscriptions:
     def get(self, text: str) -> MqttSubscription | None:
         """Return the subscription with this topic filter, if there is one."""
         return self._entries.get(text)
+
+    def uses(self, core_name: str) -> bool:
+        """Return whether a subscription needs this name or pattern of the core."""
+        return core_name in self._use_counts
 
     def add(self, entry: MqttSubscription) -> None:
         """Add a subscription, replacing any that has the same filter."""
@@ -122,6 +140,8 @@ class Subscriptions:
         if len(self._options_cache) >= GRANTS_KNOWN_MAX:
             self._clear_cache()
         options = self._options_cache[name] = combine_options(matching)
+        if options is not None:
+            self._note_shown(name)
         return options
 
     def options_for_subscription(self, core_name: str, name: str) -> DeliveryOptions | None:
@@ -144,7 +164,15 @@ class Subscriptions:
             earlier_parts = core_names[: core_names.index(core_name)]
             if any(names.matches(part, name) for part in earlier_parts):
                 return None  # The parts of a narrowed filter may overlap, and an earlier one delivers this message.
+        self._note_shown(name)
         return combine_options([entry])
+
+    def _note_shown(self, name: str) -> None:
+        topic = topic_of(name)
+        if "%" in topic and names.to_name(topic, "/") != name:
+            if self.ambiguous_topics is None:
+                self.ambiguous_topics = BoundedTable(AMBIGUOUS_TOPICS_MAX)
+            self.ambiguous_topics.put_newest(topic, name)
 
     def _clear_cache(self) -> None:
         self._options_cache.clear()

@@ -121,6 +121,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             body = mapping.KIND_BYTE_BY_NAME.get(message.name, b"\0") + self._cached_properties + message.body
             self.line.write(packets.encode_header(packets.MESSAGE, len(body)), body, key, flags)
         elif message.kind in ONE_WAY_KINDS:
+            if "%" in message.name and message.kind == kinds.EVENT:
+                self._shown.note_event(message.name)
             self.line.write(b"", shared.packet or self._encode_message(shared), key, flags)
         elif message.kind in RESPONSE_KINDS:
             self._send_response(message)

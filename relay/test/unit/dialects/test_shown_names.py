@@ -11,12 +11,14 @@ from relay.compat.majula.protocol import names as majula
 from relay.compat.teleport.protocol import mapping as teleport
 from relay.config.due import Due
 from relay.dialects.mqtt import topics
+from relay.dialects.mqtt.inbound import BAD_TOPIC
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.dialects.wamp.match_table import build_entry
 from relay.dialects.wamp.uris import ESCAPED, VERBATIM, entry_id_of, is_uri, wamp_id_of
 from relay.errors import BadName
 from relay.test.support.fixtures.centrifuge import CentrifugeNode
 from relay.test.support.fixtures.length_prefixed import FramedCase
+from relay.test.support.fixtures.mqtt import V5, MqttNode, subscribe
 from relay.test.support.samples.cable_packets import connect
 from relay.test.support.strategies import runs
 from relay.wire import kinds, names
@@ -77,6 +79,30 @@ class MqttTests(SynchronousTestCase):
     def test_topic_leads_back_unless_it_has_a_documented_escape(self, name):
         assume(not set(name) & set("+#"))
         self.assertEqual(topics.name_of(topics.topic_of(name)), name)
+
+
+class MqttPublicationTests(SynchronousTestCase):
+    """The channel ``a+b`` is shown as the topic ``a%2Bb``, which is the channel ``a%252Bb``."""
+
+    def setUp(self):
+        self.node = MqttNode()
+        self.native = self.node.core.connect("ann")
+        self.client = self.node.connected(level=V5)
+        self.client.exchange(subscribe(1, "+", level=V5))
+
+    def test_topic_that_stands_for_another_channel_is_refused(self):
+        self.client.publish("a%2Bb", b"x")  # The node now knows the topic.
+        self.native.send(kinds.PUBLISH, "a+b", b"x")
+        self.assertEqual([packet.topic for packet in self.client.receive()], ["a%2Bb"])
+        self.native.send(kinds.SUBSCRIBE, "**")
+        [(_, _, reason_code)] = self.client.publish("a%2Bb", b"x", qos=1)
+        self.assertEqual((reason_code, self.native.receive(kinds.EVENT)), (BAD_TOPIC, []))
+
+    def test_topic_with_an_escape_can_be_used_otherwise(self):
+        self.native.send(kinds.SUBSCRIBE, "**")
+        for _ in range(2):
+            self.client.publish("a%2Bb", b"x")
+        self.assertEqual([event.name for event in self.native.receive(kinds.EVENT)], ["a%252Bb"] * 2)
 
 
 class TeleportTests(SynchronousTestCase):
@@ -154,6 +180,16 @@ class CentrifugeTests(SynchronousTestCase):
 
 class CableTests(FramedCase):
     protocol = "cable"
+
+    def test_channel_that_a_pattern_has_shown_leads_back(self):
+        client = self.door.connect()
+        self.exchange(client, connect("bob"))
+        self.core.node.subscribe_user("default", "bob", "user.*")
+        self.native.send(kinds.PUBLISH, "user.a%2Eb", b"x")
+        packet = self.exchange(client)
+        self.native.send(kinds.SUBSCRIBE, "**")
+        self.exchange(client, packet)
+        self.assertEqual([event.name for event in self.native.receive(kinds.EVENT)], ["user.a%2Eb"])
 
     @given(any_names, st.booleans())
     @example("user.a%2Eb", True)

@@ -23,6 +23,7 @@ from relay.wire import kinds
 TOPIC = "private/1"
 NO_SUBSCRIPTION = 0x11
 UNSPECIFIED_ERROR = 0x80
+NOT_AUTHORIZED = 0x87
 
 
 class ResubscribeTests(ChannelAccessCase):
@@ -116,14 +117,43 @@ class ParentLevelHookTests(ChannelAccessCase):
         self.client.send_raw(subscribe(1, "home/#", options=1, level=V5))
         self.core.store()
 
-    def test_error_does_not_fail_the_filter(self):
-        """A back end may always answer 404 for ``home``, and its devices still need the topics below that."""
-        self.node.respond(404)
-        self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
+    def test_error_fails_the_filter(self):
+        self.node.respond(503)
+        self.assertEqual(self.client.receive()[0], (SUBACK, 1, UNSPECIFIED_ERROR))
 
     def test_refusal_does_not_fail_the_filter(self):
         self.node.respond(403)
         self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
+
+
+class GuardedPartTests(ChannelAccessCase):
+    """Ann subscribes to ``#``, and may read ``news.**`` and ``private.**``, some of whose topics have a guard."""
+
+    def subscribe(self, **permissions):
+        password = token("ann", {"subscribe": ["news.**", "private.**"], **permissions}).encode()
+        self.client = MqttNode(core=self.core).connected(level=V5, password=password)
+        self.client.send_raw(subscribe(1, "#", options=1, level=V5))
+        self.core.store()
+        [(_, _, reason_code)] = self.client.receive()
+        [session] = self.core.hub.sessions.values()
+        return reason_code, list(session.subscriptions)
+
+    def test_part_that_overlaps_a_hook_fails_the_filter(self):
+        self.assertEqual(self.subscribe(), (NOT_AUTHORIZED, []))
+
+    def test_part_that_overlaps_user_channels_fails_the_filter(self):
+        self.start(http_hooks=[])
+        self.assertEqual(self.subscribe(user_channels=["private.*"]), (NOT_AUTHORIZED, []))
+
+    def test_part_that_is_wholly_denied_is_left_out(self):
+        self.assertEqual(self.subscribe(deny={"subscribe": ["private.**"]}), (1, ["news.**"]))
+
+    def test_part_that_another_filter_needs_stays(self):
+        self.subscribe()
+        self.client.send_raw(subscribe(2, "news/#", level=V5), subscribe(3, "#", level=V5))
+        self.core.store()
+        [session] = self.core.hub.sessions.values()
+        self.assertEqual(list(session.subscriptions), ["news.**"])
 
 
 class UnavailablePartTests(ChannelAccessCase):
