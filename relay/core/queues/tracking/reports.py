@@ -41,11 +41,11 @@ def finish_job(entry: WindowEntry, state: str, done: Done | None, result: bytes 
     end = JobEnd(entry.number, digest, state, entry.all_deliveries, result)
     if not digest:
         registry.settlement_handler.settle(entry, ACKED, done)
-    elif not result:
-        # The deletion does not depend on the record, or a sender could make any handler's job fail by tracking it.
+    elif state == "cancelled" and not result:
+        # The deletion does not wait for the record, because the job must not run again.
         registry.job_ends.record(queue, end, entry.size)
         # Only a shared queue can have a former leader. Stores ignore the reason of an acknowledgement.
-        needs_confirmation = state == "cancelled" and registry.freshness is not None
+        needs_confirmation = registry.freshness is not None
         registry.settlement_handler.settle(entry, ACKED, done, CANCELLED_MARK if needs_confirmation else "")
     elif len(result) > RESULT_BYTES_MAX:
         reason = f"its result has {len(result)} bytes; at most {RESULT_BYTES_MAX} are allowed"

@@ -12,8 +12,9 @@ A result may use the space that its job frees, so consumers can empty a full sto
 stored at the same moment, or just after a restart, can exceed the queue's quota. A job also runs again, without a
 failure, if the held results already take ``held_bytes_max`` or ``queue_limits.memory_bytes_max`` is reached.
 
-A job that is cancelled, or has no result, is deleted without waiting for its record, so that tracking cannot make it
-fail. Its handle shows ``gone`` if the record is lost. So does that of a job which expires while it runs, if another
+A job without a result is deleted even if its record has no room, or a sender could stop any queue by tracking jobs. A
+cancelled one does not wait for its record. Their handles then show ``gone``. So does that of a job which
+expires while it runs, if another
 process then takes over the queue. A ``stopping`` job whose result is lost shows ``cancelled``, because it must not run
 again.
 """
@@ -55,6 +56,8 @@ def store_result(entry: WindowEntry, end: JobEnd, done: Done | None) -> None:
 def _result_written(entry: WindowEntry, end: JobEnd, done: Done | None, error: errors.RelayError | None) -> None:
     queue = entry.queue
     queue.registry.settling -= 1
+    if isinstance(error, errors.Full) and not end.result:
+        error = None
     if not (isinstance(error, errors.Full) and _should_wait_for_room(entry, end)):
         _settle_job(entry, done, error)
         return

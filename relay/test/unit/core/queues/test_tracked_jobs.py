@@ -486,6 +486,28 @@ class PurgeAfterMoveTests(TrackedCase):
         self.assertEqual(self.execute("queue.forget").messages, 2)
 
 
+class LostRecordTests(TrackedCase):
+    def finish_without_a_result(self, error):
+        def refuse(batch, done):
+            for put in batch:
+                put.error = error
+            done(batch)
+
+        job = self.start_job()
+        patch = self.patch(self.core.queue_store, "put", refuse)
+        self.report(kinds.ACK, job)
+        patch.restore()
+        return job
+
+    def test_job_stays_if_its_end_cannot_be_recorded(self):
+        job = self.finish_without_a_result(errors.Unavailable("the disk has failed"))
+        self.assertIn(self.state(job), ("waiting", "running", "retrying"))
+
+    def test_job_is_deleted_if_its_end_has_no_room(self):
+        job = self.finish_without_a_result(errors.Full("the store is full"))
+        self.assertEqual(self.state(job), "gone")
+
+
 class FullStoreTests(TrackedCase):
     def setUp(self):
         super().setUp()
@@ -802,7 +824,7 @@ class RecentEndTests(TrackedCase):
 
         def store_but_fail(batch, done):
             self.core.queue_store.put(batch, lambda batch: None)
-            batch[0].error = errors.Unavailable("the reply is lost", outcome="unknown")
+            batch[0].error = errors.Full("the repetition of the write has no room", outcome="unknown")
             done(batch)
 
         self.patch(self.core.later, "put", store_but_fail)
