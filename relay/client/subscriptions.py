@@ -217,6 +217,7 @@ class Subscription(MessageStream, ConfirmableStream[Event]):
         self._delivers_updates = False
         self._wants_whole_history = False
         self._members_complete = True
+        self._unlisted_count = 0
         self.user: handshake.UserPresence | None = None
         self.recovered: bool | None = None
         self.since: handshake.Position | None = None
@@ -259,7 +260,8 @@ class Subscription(MessageStream, ConfirmableStream[Event]):
         if kind == kinds.JOINED:
             self._members[event.member.key] = event.member
         elif kind == kinds.LEFT:
-            self._members.pop(event.member.key, None)
+            if self._members.pop(event.member.key, None) is None and self._unlisted_count:
+                self._unlisted_count -= 1
         elif kind == kinds.UPDATED:
             if event.member.key in self._members:
                 self._members[event.member.key] = event.member
@@ -282,12 +284,17 @@ class Subscription(MessageStream, ConfirmableStream[Event]):
         await self._driver.wait(lambda waiter, now: registry.set_info(self.name, self._original, snapshot, waiter, now))
 
     @property
-    def members(self) -> tuple[handshake.Member, ...]:
+    def members(self) -> tuple[handshake.Member, ...] | None:
         """The channel's current members, if presence was requested.
 
-        The server's initial list has at most ``limits.presence_list_max`` members. Presence events then update it.
+        It is None if the channel had more members than the server lists (``limits.presence_list_max``).
         """
-        return tuple(self._members.values())
+        return tuple(self._members.values()) if self._members_complete else None
+
+    @property
+    def member_count(self) -> int:
+        """The number of the channel's members, if presence was requested, even if ``members`` is None."""
+        return len(self._members) + self._unlisted_count
 
     def renew(self, message: Message) -> None:
         """Compare the new session's presence list with the old one, and deliver the differences as events.
@@ -340,7 +347,8 @@ class Subscription(MessageStream, ConfirmableStream[Event]):
                 else:
                     reply = handshake.read(message, _SubscribeReply)
                     self._members = {member.key: member for member in reply.presence}
-                    self._members_complete = reply.count == len(reply.presence)
+                    self._unlisted_count = max(0, reply.count - len(reply.presence))
+                    self._members_complete = not self._unlisted_count
                     expires_in_ms = reply.expires_in_ms
 
                     subscribed = handshake.read(message, handshake.Subscribed)

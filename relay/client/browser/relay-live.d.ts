@@ -36,8 +36,6 @@ export interface LiveQuery<T> {
  * Calls `load` again whenever something is published to one of the channels, or may have been missed. Each channel needs
  * a history. Loads never overlap, and the first does not wait for a connection. After an outage, a load is delayed by up
  * to eight pauses, so that pages do not all load at once.
- *
- * The client has one subscription for each channel, so a query lifts the `maxRate` of your own listener there.
  */
 export function live<T>(client: Client, channels: string | readonly string[], load: Load<T>,
   options?: LiveOptions): LiveQuery<T>;

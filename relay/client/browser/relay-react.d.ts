@@ -69,7 +69,7 @@ export function useHistory<T = Value>(channel: string | null | undefined,
   options?: ChannelOptions & { since?: 0; pageSize?: number; eventsMax?: number }): HistoryState<T>;
 /**
  * Returns a channel's current members. A user with several sessions appears once for each. When `role` or `info`
- * changes, the other members see the new value.
+ * changes, the other members see the new value. `members` is null if there were more than the node lists.
  */
 export function usePresence<Info = Value>(channel: string | null | undefined,
-  options?: ChannelOptions & { role?: string; info?: Info }): ChannelState & { members: Member<Info>[] };
+  options?: ChannelOptions & { role?: string; info?: Info }): ChannelState & { members: Member<Info>[] | null; memberCount: number };

@@ -205,7 +205,7 @@ function useChannel(channel, options, initial, start, variant) {
 }
 
 const UNSUBSCRIBED = { subscribed: false, error: undefined };
-const NO_MEMBERS = { ...UNSUBSCRIBED, members: [] };
+const NO_MEMBERS = { ...UNSUBSCRIBED, members: [], memberCount: 0 };
 const NO_EVENTS = { ...UNSUBSCRIBED, events: [], fetching: false, hasMore: false, loadMore: async () => {} };
 
 export function useSubscription(channel, onEvent, options = {}) {
@@ -215,7 +215,7 @@ export function useSubscription(channel, onEvent, options = {}) {
 
 export function usePresence(channel, options = {}) {
   return useChannel(channel, { ...options, presence: true }, NO_MEMBERS, (client, update) => {
-    const list = ({ members }) => update({ members });
+    const list = ({ members, memberCount }) => update({ members, memberCount });
     return { onSubscribed: list, onPresence: list };
   });
 }

@@ -175,8 +175,10 @@ export interface SubscribeOptions {
 }
 
 export interface Subscription {
-  /** The channel's current members, if presence was requested. */
-  readonly members: Member[];
+  /** The channel's current members, if presence was requested. It is null if there were more than the node lists. */
+  readonly members: Member[] | null;
+  /** The number of members, even if `members` is null. */
+  readonly memberCount: number;
   /** The user's presence at the time of subscribing, for `$user.NAME`. */
   user?: UserState;
   /** Whether the requested history is being replayed, or undefined if none was requested. */

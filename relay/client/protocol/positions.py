@@ -113,7 +113,7 @@ class Positions:
 
         # Fast path: a channel without history.
         if message.fields is None or kinds.OFFSET not in message.fields:
-            self._deliver(message)
+            self._deliver(message, now)
             return
 
         cursor = self._cursors.get(message.name)
@@ -127,7 +127,7 @@ class Positions:
                 cursor = self._add_cursor(message.name, message.get(kinds.EPOCH, ""), message.get(kinds.OFFSET), now)
                 # A subscription by name has had its replay, even if its position has been evicted since.
                 cursor.is_named = self._subscriptions.is_confirmed(message.name)
-            self._deliver(message)
+            self._deliver(message, now)
         else:
             cursor.heard_at = now
             self._handle_event(cursor, message, now)
@@ -193,14 +193,14 @@ class Positions:
             self._report_recovery(cursor, recovered=False)  # The epoch changed, so the old history is lost.
             cursor.epoch = epoch
             cursor.offset = offset
-            self._deliver(message)
+            self._deliver(message, now)
         elif offset == cursor.offset + 1 or (
             offset > cursor.offset and not _receives_all_events(self._subscriptions, cursor.name)
         ):
             # A channel gets its real epoch with its first publication.
             cursor.epoch = epoch
             cursor.offset = offset
-            self._deliver(message)
+            self._deliver(message, now)
         elif offset > cursor.offset:
             cursor.held = [message]
             self._backfill.begin(cursor, now)
@@ -408,7 +408,8 @@ class Positions:
         if needs_refetch:
             self._fetch_after_loss(cursor, now)
 
-    def _deliver(self, message: Message, is_fetched: bool = False) -> None:
+    def _deliver(self, message: Message, now: float | None = None, is_fetched: bool = False) -> None:
+        """Pass an event to its listeners. ``now`` is given for a new event, to which their rates apply."""
         if message.flags & kinds.NO_ECHO and self._is_own(message):
             return
 
@@ -427,14 +428,22 @@ class Positions:
 
         # Listeners share one subscription on the server, so their individual filters are applied here.
         listeners = []
+        is_throttled = False
         for entry in entries:
             for interest in entry.wanted.values():
                 options = interest.options
                 if options.tags and not options.tags.items() <= message.get(kinds.TAGS, {}).items():
                     continue
-                if not (options.skip_own and self._is_own(message)):
-                    listeners.append(interest.listener)
-        if listeners or not is_fetched:  # A fetched event that the filters reject must not be reported as unclaimed.
+                if options.skip_own and self._is_own(message):
+                    continue
+                if options.max_rate and now is not None and not message.flags & kinds.RETAINED:
+                    is_shared = len(entries) > 1
+                    if not self._subscriptions.is_within_rate(entry, interest, message, is_shared, now):
+                        is_throttled = True
+                        continue
+                listeners.append(interest.listener)
+        # An event that the client has fetched or throttled itself must not be reported as unclaimed.
+        if listeners or not (is_fetched or is_throttled):
             self._effects.append(Deliver(tuple(listeners), message))
 
     def _is_own(self, message: Message) -> bool:

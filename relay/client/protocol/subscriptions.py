@@ -22,14 +22,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
 
 from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
-from relay.client.protocol.effects import Effect, Ended, Notice, Reject, Renewed, Resolve, TokenExpired
+from relay.client.protocol.effects import Deliver, Effect, Ended, Notice, Reject, Renewed, Resolve, TokenExpired
 from relay.client.protocol.requests import Request, Requests, outcome_of
+from relay.client.protocol.throttle import Throttle
 from relay.errors import (
     Conflict,
     ConnectionClosed,
@@ -76,6 +78,7 @@ class _Interest[Options: (handshake.SubscribeOptions, handshake.RegisterOptions)
     waits_for_name: bool = False  # Whether a conflict only postpones it.
     updated: bool = False  # Whether it has new options that have not been sent yet.
     changes: list[_Change] = []
+    throttle: Throttle | None = None
 
 
 class _Entry[Options: (handshake.SubscribeOptions, handshake.RegisterOptions)](msgspec.Struct, eq=False):
@@ -107,12 +110,13 @@ def merge_subscriptions(options: list[handshake.SubscribeOptions]) -> handshake.
     """Merge the options of several listeners into one subscription that serves them all.
 
     The result has presence if any listener wants it, and filters by tags only if all listeners ask for the same tags.
-    It uses the highest rate, the most recent role, info and token, and the first listener's replay options.
+    It uses the highest rate if all agree on ``latest``, and the most recent role, info and token. The
+    replay options are those of the first listener.
     """
     first = options[0]
     newest_first = options[::-1]
     rates = [listener.max_rate for listener in options]
-    is_rate_limited = all(rates)
+    is_rate_limited = all(rates) and all(listener.latest == first.latest for listener in options)
     has_same_tags = all(listener.tags == first.tags for listener in options)
     return handshake.SubscribeOptions(
         presence=any(listener.presence for listener in options),
@@ -124,7 +128,7 @@ def merge_subscriptions(options: list[handshake.SubscribeOptions]) -> handshake.
         retained=first.retained,
         tags=first.tags if has_same_tags else None,
         max_rate=max(rates) if is_rate_limited else 0,
-        latest=is_rate_limited and all(listener.latest for listener in options),
+        latest=is_rate_limited and first.latest,
         skip_own=all(listener.skip_own for listener in options),
         token=next((listener.token for listener in newest_first if listener.token), ""),
         updates=any(listener.updates for listener in options),
@@ -213,6 +217,27 @@ class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterO
         may_come_again = event.flags & kinds.RETAINED or event.get(kinds.OFFSET) is not None
         may_be_older = any(entry.confirmed is not None for entry in entries)
         return entries if may_come_again or may_be_older else [*entries, named]
+
+    def is_within_rate(
+        self, entry: _Entry[Any], interest: _Interest[Any], event: Message, is_shared: bool, now: float
+    ) -> bool:
+        """Return whether a listener with a ``max_rate`` gets a new event now. With ``latest``, it may get it later.
+
+        ``is_shared`` is true if other entries match the event too, for which the server may have sent it.
+        """
+        options = interest.options
+        on_server = (each.max_rate for each in (entry.confirmed, entry.requested) if each is not None)
+        is_limited_by_server = not is_shared and all(rate == options.max_rate for rate in on_server)
+        if is_limited_by_server and not (interest.throttle and interest.throttle.has_delayed_events):
+            return True
+        if interest.throttle is None:
+            deliver = partial(weak_callback(self._deliver_delayed), entry.name, interest.listener)
+            interest.throttle = Throttle(options.max_rate, options.latest, self._deadlines, deliver)
+        return interest.throttle.accepts(event, now)
+
+    def _deliver_delayed(self, name: str, listener: Any, event: Message) -> None:
+        if self.options_of(name, listener) is not None:
+            self._effects.append(Deliver((listener,), event))
 
     def is_leaving(self, name: str) -> bool:
         """Return whether the server has yet to confirm the removal of an entry whose pattern matches ``name``."""

@@ -139,3 +139,51 @@ class WaitingLastValueTests(unittest.TestCase):
         self.client.reply(self.client.last(kinds.UNSUBSCRIBE), {})
         self.send_history(2, 3)
         self.assertEqual(self.deliveries(), [(2, False), (3, False)])
+
+
+class ListenerRateTests(unittest.TestCase):
+    """A listener wants one event per second, and the server sends more for the sake of another."""
+
+    def subscribe(self, other_name="c.a", other=None, **options):
+        self.client = ClientHarness().start()
+        self.client.join("c.a", "slow", max_rate=1, **options)
+        self.client.reply(self.client.last(kinds.SUBSCRIBE), {})
+        if other_name:
+            self.client.join(other_name, "other", **other or {})
+            self.client.reply(self.client.last(kinds.SUBSCRIBE), {})
+        self.client.clear()
+
+    def publish(self, *bodies):
+        self.client.deliver(*(Message(kinds.EVENT, "c.a", body) for body in bodies))
+
+    def received(self, listener):
+        return [body for listeners, body in self.client.delivered() if listener in listeners]
+
+    def test_second_listener_does_not_lift_the_rate(self):
+        for other_name in ("c.a", "c.*"):
+            self.subscribe(other_name)
+            self.publish(b"1", b"2", b"3")
+            self.client.wait(1)
+            self.publish(b"4")
+            self.assertEqual(self.received("slow"), [b"1", b"4"])
+            self.assertEqual(len(self.received("other")), 4)
+
+    def test_latest_event_is_delayed(self):
+        for other in ({}, {"max_rate": 1}):
+            self.subscribe(other=other, latest=True)
+            self.publish(b"1", b"2", b"3")
+            self.assertEqual(self.received("slow"), [b"1"])
+            self.client.wait(1)
+            self.assertEqual(self.received("slow"), [b"1", b"3"])
+
+    def test_listener_that_has_left_gets_no_delayed_event(self):
+        self.subscribe(latest=True)
+        self.publish(b"1", b"2")
+        self.client.leave("c.a", "slow")
+        self.client.wait(1)
+        self.assertEqual(self.received("slow"), [b"1"])
+
+    def test_events_that_the_server_has_limited_are_not_limited_again(self):
+        self.subscribe(other_name=None)
+        self.publish(b"1", b"2")
+        self.assertEqual(self.received("slow"), [b"1", b"2"])
