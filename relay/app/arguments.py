@@ -55,8 +55,8 @@ from relay.wire.message import Message
 from relay.wire.size_limits import describe_fault
 from relay.wire.typed import protobuf_bodies
 from relay.wire.typed.pydantic_bodies import Validator, find_validator
+from relay.wire.typed.pydantic_dataclasses import DATACLASSES_MODULE, mask_dataclasses
 from relay.wire.typed.results.shapes import shape_of
-from relay.wire.typed.skipped_serializers import check_dataclasses
 
 CONTEXT_NAMES: Final = ("ctx", "context")
 """An unannotated parameter with one of these names receives the context."""
@@ -351,8 +351,8 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
     # Asking the class is faster, because ``isinstance`` also looks up ``__class__`` for each type that does not match.
     if issubclass(value.__class__, _BYTES_TYPES):
         return bytes(value), kinds.RAW
-    if "pydantic" in sys.modules:  # The check repeats this test, but calling it would slow every reply.
-        check_dataclasses(value)
+    if DATACLASSES_MODULE in sys.modules:  # The function repeats this test, but calling it would slow every reply.
+        value = mask_dataclasses(value, codec == kinds.MSGPACK)
     if codec == kinds.JSON:
         return encode_json(value), kinds.JSON
     if codec == kinds.MSGPACK:

@@ -14,12 +14,11 @@ from relay.app.arguments import encode
 from relay.errors import FilterError
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.wire import kinds
-from relay.wire.bodies import decode_body
+from relay.wire.bodies import decode_body, refuse_masked_secrets
 from relay.wire.events import fields_of
 from relay.wire.message import Message
 from relay.wire.trace_context import with_trace_context_of
 from relay.wire.typed.protobuf_bodies import is_message
-from relay.wire.typed.stored_values import check_stored_value
 
 if TYPE_CHECKING:
     from relay.app.application import Application
@@ -82,6 +81,7 @@ class Context:
             BadBody: The reply cannot be decoded as ``type``.
         """
         request = self._build_message(kinds.PULL, name, value, metadata)
+        refuse_masked_secrets(value, request.body, request.codec)
         reply = await self._application.node.call_session(self.session, request, deadline_s)
         check_plain(reply)
         return decode_body(reply.body, reply.codec, type)
@@ -106,9 +106,7 @@ class Context:
         if as_caller:
             message.sender = self.session.sender
         node = self._application.node
-        # ``INode`` requires neither of these methods.
-        if hasattr(node, "check_if_stored"):
-            node.check_if_stored(message, value)
+        # ``INode`` does not require this method.
         publish = getattr(node, "publish_and_confirm", node.publish)
         reached: int | Awaitable[int] = publish(self.session.realm.name, message)
         if isinstance(reached, int):  # This is the usual case, and much cheaper to test for than an abstract class.
@@ -137,8 +135,6 @@ class Context:
             ``level`` or a rule in ``pushes`` has put the message into the user's inbox.
         """
         message = self._build_message(kinds.PUSH, name, value, metadata, extras)
-        if extras.get("level"):
-            check_stored_value(value, message.codec, message.body)
         if not count:
             message.flags |= kinds.NO_COUNT
         node = self._application.node

@@ -62,7 +62,7 @@ class Method:
         self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in, keeps_empty_text=not is_own)
         self.takes_context = bool(self.arguments.context)
         self.result_type = Any if is_own or not found.pull else result_type_of(found.function)
-        self.send_reply = choose_sender(self.result_type, found.where)
+        self.send_reply = choose_sender(self.result_type)
         self.plain_class = self.result_type if is_model_class(self.result_type) else None
         """The result's model. ``result_type`` is never awaitable, and asking an instance whether it is takes 2 us."""
 

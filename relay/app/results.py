@@ -4,20 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted.logger import Logger
-
 from relay.app.arguments import encode
 from relay.app.replies import Reply, ReplySender, send_reply
 from relay.interfaces import IResponder
 from relay.wire import kinds
 from relay.wire.typed.results.converter import ResultConverter
 
-log = Logger()
 
-
-def choose_sender(result_type: Any, where: str) -> ReplySender:
-    """Return the function that sends the results of the handler that ``where`` names."""
-    converter = ResultConverter(result_type, where, lambda text: log.warn("{text}", text=text), refuses_misfits=True)
+def choose_sender(result_type: Any) -> ReplySender:
+    """Return the function that sends the results of a handler."""
+    converter = ResultConverter(result_type, validates_instances=True)
     if not converter.is_needed or result_type is Reply:
         return send_reply
     convert = converter.convert

@@ -15,7 +15,7 @@ from relay import errors
 from relay.util.stdlib_tls import create_tls_context
 from relay.wire.bodies import encode_custom
 from relay.wire.size_limits import describe_fault
-from relay.wire.typed.skipped_serializers import check_dataclasses
+from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
 
 IDLE_S_MAX: Final = 4.0
 """How long an idle connection is kept for reuse.
@@ -187,9 +187,8 @@ def check_response_size(size: int) -> None:
 
 def encode_request(fields: dict[str, Any]) -> bytes:
     """Return the body of a request, or raise ``BadBody``."""
-    check_dataclasses(fields)
     try:
-        return msgspec.json.encode(fields, enc_hook=_encode_custom)
+        return msgspec.json.encode(mask_dataclasses(fields), enc_hook=_encode_custom)
     except (TypeError, ValueError, RecursionError) as error:
         raise errors.BadBody(f"the message cannot be written as JSON: {describe_fault(error)}") from None
 

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 import msgspec
 
 from relay.backend import _options
-from relay.backend._http import is_text
+from relay.backend._http import encode_request, is_text
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList, RoomSummary, _Tracked
 from relay.errors import BadBody, DeadlineExceeded
+from relay.wire.bodies import refuse_masked_secrets
 from relay.wire.job_tracking import POLL_S, Cancellation, JobHandle, JobStatus, StatusChanges, create_key, with_tracking
 from relay.wire.names import check_name
-from relay.wire.typed.stored_values import check_stored_value
 
 _log = logging.getLogger("relay.backend")
 
@@ -45,16 +45,12 @@ def _request(operation: str, /, **fields: Any) -> Request:
 def publish(channel: str, value: Any, options: dict[str, Any]) -> Operation[Published]:
     _options.check_options("publish", options, _options.PUBLISH)
     reply = yield _request("publish", channel=channel, **body_field(value), **options)
-    if reply.get("offset") or options.get("retained"):
-        check_stored_value(value)
     return msgspec.convert(reply, Published)
 
 
 def push(name: str, value: Any, options: dict[str, Any]) -> Operation[Pushed]:
     _options.check_options("push", options, _options.PUSH)
     reply = yield _request("push", name=name, **body_field(value), **options)
-    if reply.get("offset"):
-        check_stored_value(value)
     return msgspec.convert(reply, Pushed)
 
 
@@ -80,8 +76,7 @@ def enqueue(
         key = create_key(queue, options.get("idempotency_key"), handle_secret, secrets.token_bytes)
         options["metadata"] = with_tracking(options.get("metadata"), key, queue)
 
-    reply = yield _request(operation, **fields, **body_field(value), **options)
-    check_stored_value(value)
+    reply = yield _request(operation, **fields, **job_body_field(value), **options)
     if track:
         reply["handle"] = str(JobHandle(key, reply["offset"], queue))
     return msgspec.convert(reply, _Tracked if track else Enqueued)
@@ -138,6 +133,7 @@ def list_rooms(pattern: str) -> Operation[RoomList]:
 
 
 def call_room(room: str, method: str, arguments: dict[str, Any]) -> Operation[Any]:
+    refuse_masked_secrets(arguments, encode_request(arguments))
     reply = yield _request("room.call", room=room, method=method, arguments=arguments)
     return reply["result"]
 
@@ -204,6 +200,14 @@ def body_field(value: Any) -> dict[str, Any]:
     if isinstance(value, bytes | bytearray | memoryview):
         return {"data": value}
     return {"text" if is_text(value) else "body": value}
+
+
+def job_body_field(value: Any) -> dict[str, Any]:
+    """Return the API field that carries a job's ``value``. Raises ``BadBody`` if the job would lose a secret."""
+    field = body_field(value)
+    if "body" in field:
+        refuse_masked_secrets(value, encode_request(field))
+    return field
 
 
 def _describe_missing_nodes(reply: Mapping[str, Any]) -> tuple[str, ...]:

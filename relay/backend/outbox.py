@@ -10,11 +10,10 @@ from typing import Any, Final
 from relay.backend import _options
 from relay.backend._drivers import execute
 from relay.backend._http import encode_request
-from relay.backend._operations import body_field, enqueue_fields
+from relay.backend._operations import body_field, enqueue_fields, job_body_field
 from relay.backend._triggers import Trigger
 from relay.errors import ConfigError
 from relay.wire.names import check_name
-from relay.wire.typed.stored_values import check_stored_value
 
 # The payload is json, because jsonb cannot hold a NUL character and reorders the keys of an object.
 _CREATE_TABLE: Final = """\
@@ -102,10 +101,9 @@ class Outbox:
         if options.pop("track", False):
             raise ConfigError("a job has no handle before it is stored; call Backend.enqueue after the commit instead")
         fields = enqueue_fields(queue, name, delay_s, deliver_at)
-        return self._insert("enqueue", partition, **fields, **body_field(value), **options)
+        return self._insert("enqueue", partition, **fields, **job_body_field(value), **options)
 
     def _insert(self, method: str, partition: int, /, **fields: Any) -> Awaitable[None] | None:
         payload = encode_request(fields).decode()
-        check_stored_value(fields.get("body"))
         template = f"INSERT INTO {self._table} {_VALUES}"
         return execute(self._connection, template, method=method, payload=payload, partition=partition)

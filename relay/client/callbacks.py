@@ -96,7 +96,7 @@ class Callbacks:
 
     def create_converter(self, handler: Callable[..., Any]) -> ResultConverter:
         """Return the converter for a handler's results. Raises ``ConfigError`` if its annotation cannot be applied."""
-        converter = ResultConverter.for_handler(handler, self.warn, envelope=Answer)
+        converter = ResultConverter.for_handler(handler, envelope=Answer)
         refuse_gaps(converter.gaps)
         return converter
 

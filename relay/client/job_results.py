@@ -25,7 +25,7 @@ class JobResults:
     """
 
     def __init__(self, handler: Callable[..., Any], track: bool, warn: Callable[[str], None]) -> None:
-        self._converter = ResultConverter.for_handler(handler, warn)
+        self._converter = ResultConverter.for_handler(handler)
         if track:
             refuse_gaps(self._converter.gaps)
         self._is_always_shared = track or (not self._converter.gaps and _declares_result(handler))

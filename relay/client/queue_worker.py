@@ -167,7 +167,7 @@ class QueueWorker:
             try:
                 result = self._results.prepare(result, delivery._has_reported_progress())
             except Exception as error:
-                raise BadBody(f"the job's result must be a JSON value: {error}") from error
+                raise BadBody(f"the job's result cannot be sent: {error}") from error
         if result is None:
             return b""
         return b'{"result":%b}' % encode_report(self._driver, "result", result, RESULT_BYTES_MAX)

@@ -29,7 +29,6 @@ from relay.wire._masked_repr import masked_repr
 from relay.wire.job_tracking import JobHandle, create_key, with_tracking
 from relay.wire.message import Fields, Message
 from relay.wire.names import check_name
-from relay.wire.typed.stored_values import check_stored_value
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver
@@ -127,7 +126,6 @@ class QueueCalls(JobCalls):
             fields["metadata"] = with_tracking(extras.get("metadata"), key, queue)
 
         message = compose(kinds.PUSH, name or queue, value, fields, codec, (), filters)
-        check_stored_value(value, message.codec, message.body)
         reply = await self._queue_request(message, timeout_s, resend)
         offset = reply.get(kinds.OFFSET, 0)
         repeated = reply.get(kinds.REPEATED, False)

@@ -19,7 +19,7 @@ from relay.client.room_snapshots import SnapshotBuffer
 from relay.client.runtime import OneShotEvent, Task
 from relay.client.subscriptions import Pushes
 from relay.wire import kinds, rooms
-from relay.wire.bodies import encode_body
+from relay.wire.bodies import encode_body, refuse_masked_secrets
 from relay.wire.message import Message
 from relay.wire.pinned_errors import is_not_seated
 from relay.wire.rooms import Input, JoinCriteria, Properties, RoomEvent, RoomListing, Seat, State, StateUpdate
@@ -330,8 +330,9 @@ class JoinedRoom:
         it twice.
         """
         # It is encoded now, because the program may change the value while the request waits.
-        request = msgspec.Raw(encode_body({"room": self.name, "name": name, "value": value}, kinds.JSON))
-        return (await self._call_from_seat(rooms.ASK, request)).value
+        request = encode_body({"room": self.name, "name": name, "value": value}, kinds.JSON)
+        refuse_masked_secrets(value, request)
+        return (await self._call_from_seat(rooms.ASK, msgspec.Raw(request))).value
 
     async def leave(self) -> None:
         """Leave the room and free the seat. Raises ``RelayError``."""

@@ -35,7 +35,6 @@ from relay.wire.handshake import SubscribeOptions
 from relay.wire.internode import Target
 from relay.wire.message import Message
 from relay.wire.names import check_pattern
-from relay.wire.typed.stored_values import check_stored_value
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -228,17 +227,10 @@ class NodeApi:
         if CURRENT_TRACE.get():
             extras.setdefault("traceparent", CURRENT_TRACE.get())
         message = compose(kinds.PUBLISH, channel, value, extras, codec, flags)
-        self.check_if_stored(message, value)
         if sender is not None:
             message.sender = sender.sender
         reached = self.publish_and_confirm(realm, message)
         return reached if isinstance(reached, Deferred) else succeed(reached)
-
-    def check_if_stored(self, publication: Message, value: Any) -> None:
-        """Warn if the channel keeps ``publication``, and its ``value`` will not come back equal."""
-        rule = self._hub.channel_rule(publication.name)
-        if rule.history is not None or rule.retained or publication.flags & kinds.RETAINED:
-            check_stored_value(value, publication.codec, publication.body)
 
     def publish_and_confirm(self, realm: str, message: Message) -> int | Deferred[int]:
         """Like ``publish(realm, message)``, but also wait until the persistent sessions that it reaches are stored."""

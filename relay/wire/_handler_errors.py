@@ -8,6 +8,7 @@ from relay.errors import APPLICATION_CODE_MIN, RelayError, number_of
 from relay.wire import kinds
 from relay.wire.bodies import encode_json
 from relay.wire.message import Fields
+from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
 
 _CODE_MAX = 2**64 - 1
 _ENCODING_ERRORS = (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError)
@@ -53,7 +54,7 @@ def encode_error(error: RelayError) -> tuple[bytes, int]:
     if data is None:
         return text, kinds.TEXT
     try:
-        return encode_json({"message": text.decode(), "data": data}), kinds.JSON
+        return encode_json({"message": text.decode(), "data": mask_dataclasses(data)}), kinds.JSON
     except _ENCODING_ERRORS as cause:
         return text + f" (the error's data is not valid JSON: {cause})".encode(errors="replace"), kinds.TEXT
 

@@ -16,7 +16,9 @@ from relay.wire import kinds
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys, decode_untyped_msgpack
 from relay.wire.size_limits import describe_fault
 from relay.wire.typed import protobuf_bodies, pydantic_bodies
-from relay.wire.typed.skipped_serializers import check_dataclasses
+from relay.wire.typed.nested_objects import find_objects
+from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
+from relay.wire.typed.value_differences import is_secret_class
 
 DEPTH_MAX: Final = 100
 """The maximum nesting depth of a JSON value that will be embedded in another message.
@@ -24,6 +26,7 @@ DEPTH_MAX: Final = 100
 Without this limit, a value could be just shallow enough to decode, but too deep to encode once it is embedded. The
 error would then affect the recipient instead of the sender.
 """
+_ASTERISKS: Final = b"****"
 _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowError, RecursionError)
 
 
@@ -70,11 +73,9 @@ def encode_body(value: Any, codec: int) -> bytes:
     """Encode ``value`` with ``codec``. Raises ``BadBody`` if the value or the codec is not supported."""
     try:
         if codec in (kinds.JSON, kinds.WAMP):
-            check_dataclasses(value)
-            return encode_json(value)
+            return encode_json(mask_dataclasses(value))
         if codec == kinds.MSGPACK:
-            check_dataclasses(value)
-            return encode_msgpack(value)
+            return encode_msgpack(mask_dataclasses(value, keeps_bytes=True))
         if codec == kinds.TEXT and isinstance(value, str):
             return value.encode()
         if codec == kinds.RAW and isinstance(value, (bytes, bytearray, memoryview)):
@@ -84,6 +85,22 @@ def encode_body(value: Any, codec: int) -> bytes:
     except _ERRORS as error:
         raise BadBody(f"the body cannot be written as {kinds.CODECS[codec]}: {describe_fault(error)}") from None
     raise BadBody(f"a {type(value).__name__} cannot be written as {kinds.CODECS.get(codec, f'codec {codec}')}")
+
+
+def refuse_masked_secrets(value: Any, body: bytes, codec: int = kinds.JSON) -> None:
+    """Raise ``BadBody`` if a secret in ``value`` has become asterisks in ``body``, which has its encoded form.
+
+    This is for a value whose reader needs it whole. A secret that its model reveals or excludes is accepted.
+    """
+    if codec not in (kinds.JSON, kinds.WAMP, kinds.MSGPACK) or _ASTERISKS not in body:
+        return
+    for secret in find_objects(value, is_secret_class, enters_models=True):
+        mask = encode_body(secret, codec)
+        if _ASTERISKS in mask and mask in body:
+            raise BadBody(
+                f"a {type(secret).__name__} in this {type(value).__name__} would arrive as asterisks; "
+                "send it as plain text, or reveal it with a field_serializer"
+            )
 
 
 def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:

@@ -13,7 +13,7 @@ import msgspec
 
 from relay.errors import BadBody
 from relay.wire import handshake, kinds
-from relay.wire.bodies import body_of, decode_body, encode_body
+from relay.wire.bodies import body_of, decode_body, encode_body, refuse_masked_secrets
 from relay.wire.message import Fields, Message
 
 INFLATE_RATIO_MAX = 100
@@ -208,6 +208,8 @@ def compose(
         codec_number = kinds.RAW
     else:
         body, codec_number = encode(value, codec)
+        if kind == kinds.PULL or "queue" in extras:
+            refuse_masked_secrets(value, body, codec_number)
 
     # Fast path: no options.
     if not (extras or flags or filters):

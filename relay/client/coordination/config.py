@@ -13,8 +13,7 @@ from relay.client.events import Event
 from relay.client.subscriptions import Replies
 from relay.errors import BadBody
 from relay.wire import kinds
-from relay.wire.bodies import decode_json, encode_body
-from relay.wire.typed.stored_values import check_stored_value
+from relay.wire.bodies import decode_json, encode_body, refuse_masked_secrets
 
 Format = Literal["json", "yaml", "toml", "xml", "text"]
 
@@ -77,7 +76,7 @@ class ConfigStore:
         """
         text = value if format is not None else encode_body(value, kinds.JSON).decode()
         if format is None:
-            check_stored_value(value, body=text.encode())
+            refuse_masked_secrets(value, text.encode())
         arguments = {"name": name, "text": text, "format": format, "revision": revision}
         reply = await self._calls.call("$config.put", arguments, _WriteReply)
         return reply.revision

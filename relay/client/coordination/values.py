@@ -8,8 +8,7 @@ import msgspec
 
 from relay.errors import BadBody
 from relay.wire import kinds
-from relay.wire.bodies import body_of, decode_body
-from relay.wire.typed.stored_values import check_stored_value
+from relay.wire.bodies import body_of, decode_body, refuse_masked_secrets
 
 
 class Entry[T](msgspec.Struct, frozen=True):
@@ -55,7 +54,7 @@ class StoredPair(msgspec.Struct):
 def encode_value(value: Any) -> bytes:
     """Return bytes unchanged, a string as UTF-8, and anything else as JSON. Raises ``BadBody``."""
     data, codec = body_of(value)
-    check_stored_value(value, codec, data)
+    refuse_masked_secrets(value, data, codec)
     return data
 
 

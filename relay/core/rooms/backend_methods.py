@@ -12,6 +12,7 @@ from relay import errors
 from relay.rooms import Room
 from relay.wire.bodies import convert_value, encode_json
 from relay.wire.typed.pydantic_bodies import find_validator
+from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
 from relay.wire.typed.results.converter import ResultConverter
 
 _NAMED_KINDS: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
@@ -20,7 +21,7 @@ _NAMED_KINDS: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Paramete
 class BackendMethod:
     """A method that back ends may call. Raises ``TypeError`` or ``NameError`` if the function cannot be one."""
 
-    def __init__(self, function: Callable[..., Any], warn: Callable[[str], None]) -> None:
+    def __init__(self, function: Callable[..., Any]) -> None:
         if not inspect.isfunction(function):
             raise TypeError("it must be an ordinary method")
         if inspect.iscoroutinefunction(function):
@@ -36,7 +37,7 @@ class BackendMethod:
                 msgspec.inspect.type_info(parameter.annotation)
         self._function = function
         self._signature = inspect.Signature(parameters)
-        self.results = ResultConverter.for_handler(function, warn)
+        self.results = ResultConverter.for_handler(function)
 
     def decode_arguments(self, encoded: bytes) -> dict[str, Any]:
         """Convert a JSON object to the annotated types of the parameters. Raises ``BadBody``."""
@@ -57,17 +58,17 @@ class BackendMethod:
     def invoke(self, room: Room, arguments: dict[str, Any]) -> bytes:
         """Call the method, and return its result as JSON. The application's exceptions propagate."""
         result = self._function(room, **arguments)
-        return encode_json(self.results.convert(result))
+        return encode_json(mask_dataclasses(self.results.convert(result)))
 
 
-def find_backend_methods(room_class: type[Room], warn: Callable[[str], None]) -> dict[str, BackendMethod]:
+def find_backend_methods(room_class: type[Room]) -> dict[str, BackendMethod]:
     """Return a class's marked methods by name. Raises ``ConfigError``."""
     methods = {}
     for name, member in inspect.getmembers_static(room_class):
         # A static lookup, because a game's class may hold proxies that do work on every access.
         if inspect.getattr_static(member, "_relay_backend_method", False):
             try:
-                methods[name] = BackendMethod(member, warn)
+                methods[name] = BackendMethod(member)
             except (NameError, TypeError) as error:
                 raise errors.ConfigError(f"the room {room_class.__name__}: @backend_method {name}: {error}") from None
     return methods

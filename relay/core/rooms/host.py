@@ -52,6 +52,7 @@ from relay.wire import rooms
 from relay.wire.bodies import encode_json
 from relay.wire.message import Message
 from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
+from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
 
 log = Logger()
 
@@ -229,7 +230,7 @@ class RoomHost:
 
         def answer() -> bytes:
             reply = runner.room.asked(occupant.member, name, value)
-            return encode_json(runner.room_type.replies.convert(reply))
+            return encode_json(mask_dataclasses(runner.room_type.replies.convert(reply)))
 
         return runner.call("asked", function=answer)
 

@@ -12,8 +12,7 @@ from relay.core.rooms.messages import MigratingMember, PrepareMigration
 from relay.core.rooms.runner import RoomRunner
 from relay.core.rooms.settings import instance_settings
 from relay.rooms import Member
-from relay.wire.bodies import encode_json
-from relay.wire.typed.stored_values import check_stored_value
+from relay.wire.bodies import encode_json, refuse_masked_secrets
 
 
 def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMigration:
@@ -32,7 +31,7 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
         state = room.state
         own_data = room.save()
         encoded = encode_json((state, own_data))
-        check_stored_value(own_data)
+        refuse_masked_secrets(own_data, encoded)
         if not runner.room_type.state_models:
             return encoded, b""
         shown, _ = msgspec.json.decode(encoded)

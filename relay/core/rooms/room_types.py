@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, get_type_hints
 
 import msgspec
-from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms.backend_methods import find_backend_methods
@@ -22,8 +21,6 @@ from relay.wire.typed.results.converter import ResultConverter
 from relay.wire.typed.type_hints import parts_of
 from relay.wire.typed.unenforced import parameter_gaps, refuse_gaps, result_gaps
 from relay.wire.typed.value_differences import is_secret_class
-
-log = Logger()
 
 SYNCHRONOUS_CALLBACKS: Final = (
     "created",
@@ -104,14 +101,14 @@ class RoomType:
         )
 
         self.requests = RequestTypes(room_class)
-        self.backend_methods = find_backend_methods(room_class, _warn)
-        self.replies = ResultConverter.for_handler(room_class.asked, _warn)
+        self.backend_methods = find_backend_methods(room_class)
+        self.replies = ResultConverter.for_handler(room_class.asked)
         if self.has_views:
-            self.views = ResultConverter.for_handler(room_class.view, _warn)
+            self.views = ResultConverter.for_handler(room_class.view)
         else:
             shown_state = get_type_hints(holder, include_extras=True)["state"]
             where = f"{room_class.__qualname__}.state"
-            self.views = ResultConverter(shown_state, where, _warn)
+            self.views = ResultConverter(shown_state)
             self.views.gaps += (f"{where}: {gap}" for gap in result_gaps(shown_state))
 
         by_method = [
@@ -162,10 +159,6 @@ class RoomTypes:
         if last != "*" and not _LAST_SEGMENT.fullmatch(last):
             raise errors.BadName("the last segment of a room's name must have 1 to 64 letters, digits, _ and -")
         return room_type
-
-
-def _warn(text: str) -> None:
-    log.warn("{text}", text=text)
 
 
 def _find_state_converter(room_class: type[Room]) -> str:

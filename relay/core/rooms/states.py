@@ -16,6 +16,7 @@ from msgspec.structs import astuple
 from relay.core.rooms.state_tables import ROW_TYPES_MAX, SCALARS, Path, Table
 from relay.wire.bodies import encode_custom
 from relay.wire.rooms import State
+from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
 
 COLLECTION_SIZE_MIN: Final = 8
 """A dictionary of this size is taken for a collection of entities, and is not searched for further ones."""
@@ -39,7 +40,7 @@ def to_json_state(state: object) -> State:
 
 
 def _convert(value: object) -> Any:
-    return msgspec.to_builtins(value, str_keys=True, enc_hook=encode_custom)
+    return msgspec.to_builtins(mask_dataclasses(value), str_keys=True, enc_hook=encode_custom)
 
 
 def _copy(value: Any, depth_left: int) -> object:

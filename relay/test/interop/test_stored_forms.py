@@ -11,18 +11,18 @@ from relay.test.support.generated_types import typed_values
 from relay.test.support.paths import ROOT
 from relay.test.support.releases import RELEASES, sources_of
 from relay.test.support.requirements import require
+from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
 
 EXAMPLES = 60
 
 PROGRAM = """
 import json, os, sys, types
 import msgspec
-from relay.client.coordination.values import encode_value
 from relay.core.rooms import messages, migration
 from relay.errors import InternalError
 from relay.rooms import Room
 from relay.test.support.fixtures.rooms import RoomCase
-from relay.wire import events
+from relay.wire import bodies, events
 
 assert events.__file__.startswith(os.getcwd()), events.__file__
 
@@ -47,9 +47,10 @@ for source, foreign_transfer in json.load(sys.stdin):
     runner.room.state = {"value": module.value}
     transfer = migration.serialize_room(runner)
     packed = msgspec.msgpack.encode(transfer).hex()
-    bodies = [events.encode(module.value, codec) for codec in (None, "msgpack")]
+    encoded = [events.encode(module.value, codec) for codec in (None, "msgpack")]
     print(json.dumps({
-        "stored": repr([encode_value(module.value), bodies, transfer.saved]),
+        "stored": repr([bodies.body_of(module.value), encoded]),
+        "saved": repr(transfer.saved),
         "transfer": packed,
         "own room": restore(runner, packed),
         "foreign room": foreign_transfer and restore(runner, foreign_transfer),
@@ -57,16 +58,16 @@ for source, foreign_transfer in json.load(sys.stdin):
 """
 
 
-def generate_sources():
-    sources = []
+def generate_examples():
+    examples = []
 
     @settings(max_examples=EXAMPLES, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
     @given(typed_values(without=["mixed union"]))
     def collect(example):
-        sources.append(example.source)
+        examples.append(example)
 
     collect()
-    return sources
+    return examples
 
 
 def run_in(checkout, sources, foreign_results=None):
@@ -85,10 +86,15 @@ def column(results, name):
 class StoredFormTests(SynchronousTestCase):
     def test_bytes_are_the_same_and_the_releases_rooms_are_restored(self):
         require("history")
-        sources = generate_sources()
+        examples = generate_examples()
+        sources = [example.source for example in examples]
         old = run_in(sources_of(RELEASES[-1]), sources)
         new = run_in(ROOT, sources, old)
 
-        self.assertEqual(column(new, "stored"), column(old, "stored"))
+        for example, before, after in zip(examples, old, new, strict=True):
+            value = example.load().value
+            if mask_dataclasses(value) is value:  # The last release ignored the serializers of pydantic's dataclasses.
+                self.assertEqual(after["stored"], before["stored"])
+        self.assertEqual(column(new, "saved"), column(old, "saved"))
         self.assertEqual(column(new, "foreign room"), column(old, "own room"))
         self.assertEqual(column(new, "own room"), column(old, "own room"))

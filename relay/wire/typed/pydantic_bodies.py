@@ -14,7 +14,7 @@ whether a strict model accepts it.
 A body that JSON cannot represent, such as one with bytes, is validated in pydantic's Python mode. So that a dataclass
 which was encoded without its aliases can be decoded again, its fields are also accepted under their own names, and its
 bytes as base64. If the annotation has a class such as a model or ``SecretStr``, the body is instead left unchanged for
-the application's validators, and pydantic then parses a ``Decimal``'s JSON number as a ``float``.
+the application's validators, and a JSON number that pydantic would round for a ``Decimal`` is refused.
 
 A reply in MessagePack gets the serializers with ``when_used="json"`` too. Its bytes remain bytes, unless a serializer
 does more than write them as UTF-8, hex or base64.
@@ -32,7 +32,7 @@ import msgspec
 
 from relay.wire.typed.costly_bodies import RefusalCost, check_body
 from relay.wire.typed.msgspec_forms import decode_base64, find_shape, quote_decimals
-from relay.wire.typed.pydantic_refusals import describe_refusal
+from relay.wire.typed.pydantic_refusals import describe_refusal, walk_containers
 from relay.wire.typed.pydantic_versions import is_usable, warn_if_untested
 from relay.wire.typed.type_hints import is_custom_class, parts_of
 
@@ -141,7 +141,19 @@ class Validator:
             body = quote_decimals(body, self._decimal_shape)
         if self._base64_shape is not None:
             return self.convert(msgspec.json.decode(body), name)
-        return self._validate(body, len(body), name, is_json=True)
+        value = self._validate(body, len(body), name, is_json=True)
+        if self._may_round_decimals:
+            from relay.wire.typed.rounded_decimals import refuse_rounded_decimals
+
+            refuse_rounded_decimals(body, value, name)
+        return value
+
+    @cached_property
+    def _may_round_decimals(self) -> bool:
+        """Whether pydantic reads a ``Decimal`` for which ``quote_decimals`` has not prepared the body."""
+        nodes = walk_containers(dict(self.adapter.core_schema))
+        has_decimals = any(isinstance(node, dict) and node.get("type") == "decimal" for node in nodes)
+        return has_decimals and self._decimal_shape is None
 
     def decode_msgpack(self, body: bytes, name: str = "") -> Any:
         """Validate a MessagePack body."""

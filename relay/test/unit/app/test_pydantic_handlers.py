@@ -309,6 +309,19 @@ class ParameterTests(ShopCase):
         self.assertEqual(list(map(str, decoded)), ["19.90", "12345678901234567.89"])
         self.assertRaises(BadBody, decode_body, b"[-0.50]", kinds.JSON, prices)
 
+    def test_number_that_a_models_decimal_would_round_is_refused(self):
+        price = pydantic.create_model("Price", amount=(Decimal, ...), weight=(float, 0))
+        for body, annotation in (
+            (b'{"amount": 12345678901234567.89}', price),
+            (b"[null, 1e-400]", tuple[price | None, Decimal]),
+        ):
+            error = self.assertRaises(BadBody, decode_body, body, kinds.JSON, annotation)
+            self.assertIn("send it as a string", str(error))
+
+        for amount in (b'"12345678901234567.89"', b"12345678901234567890123", b"0.30000000000000004"):
+            body = b'{"amount": %b, "weight": 0.12345678901234567890}' % amount
+            self.assertEqual(decode_body(body, kinds.JSON, price).amount, Decimal(amount.strip(b'"').decode()))
+
     def test_numbers_beside_a_decimal_keep_their_types(self):
         row = Annotated[tuple[Decimal, float, Decimal | float], Field(description="a row")]
         decoded = decode_body(b"[1.5, 1.5, 1.5]", kinds.JSON, row)

@@ -307,11 +307,22 @@ class UserTests(TableCase):
 
 
 class MisfitTests(TableCase):
-    """The result has a wrong value beside the masked one. The struct keeps a plugin's calls from refusing it."""
+    """The result has a row where its annotation has a text."""
 
-    result_type = Wallet
-    result = Wallet(ROW | {"logo": 5})
+    result_type = dict[str, str]
+    result = {"card": ROW}
 
-    def test_result_is_filtered_and_masked(self):
-        found = self.observe(RESULT, lambda name: self.invoke(name, VALID))
-        self.assert_all_equal(found, {"card": {"number": "****3333", "logo": 5}})
+    def test_result_is_not_sent(self):
+        def is_sent(name):
+            try:
+                return ROW["pin"] in str(self.invoke(name, VALID))
+            except errors.RelayError:
+                return False
+
+        self.assert_all_equal(self.observe(RESULT, is_sent), False)
+        self.assertIn("a dict stands for str", str([failure.value for failure in self.flushLoggedErrors()]))
+
+    def _read_state(self, prefix):
+        room = self.create_room(prefix)
+        self.wait_until(lambda: room.state or room.reason)
+        return room.state

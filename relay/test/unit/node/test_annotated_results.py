@@ -6,10 +6,9 @@ from zope.interface import implementer
 
 from relay.backend import Worker
 from relay.client import Answer
-from relay.errors import ConfigError, RelayError
+from relay.errors import BadBody, ConfigError, RelayError
 from relay.interfaces import IRelayPlugin
 from relay.rooms import Room
-from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.typed_replies import TypedApplication, TypedNodeCase
 
 ANN = {"name": "ann"}
@@ -170,9 +169,7 @@ class OutsideClientTests(ResultCase):
         def wrap(request) -> Card:
             return Answer(b"body", codec=200)
 
-        lines = capture_log_lines(self)
         self.assertEqual(self.call(wrap).body, b"body")
-        self.assertNotIn("differs from its return annotation", "".join(lines))
 
     def test_annotation_that_cannot_be_resolved_is_refused(self):
         def show_unknown(request) -> "Unknown": ...  # noqa: F821
@@ -198,11 +195,13 @@ class FilteringTests(ResultCase):
     def test_plugins_job(self):
         self.assertEqual(self.run_job(show).result, ANN)
 
-    def test_job_whose_result_does_not_fit_still_succeeds(self):
-        def count(job) -> User:
-            return ROW | {"name": 5}
+    def test_job_whose_result_does_not_fit_becomes_a_dead_letter(self):
+        def show_name(job) -> str:
+            return ROW
 
-        self.assertEqual(self.run_job(count).result, {"name": 5})
+        status = self.run_job(show_name)
+        self.assertEqual((status.state, status.deliveries, status.result), ("dead", 1, None))
+        self.assertEqual(len(self.flushLoggedErrors(BadBody)), 1)
 
     def test_job_whose_result_cannot_be_encoded_becomes_a_dead_letter(self):
         def show_object(job) -> User:
@@ -247,16 +246,15 @@ class MaskingValidatorTests(TypedNodeCase):
 
     def assert_number_is_hidden(self, show):
         self.assertEqual(show("ann"), {"owner": "ann", "number": "*9876"})
-        self.assertEqual(show(""), {"owner": None, "number": None})
+        error = self.assertRaises(RelayError, show, "")
+        self.assertEqual(error.label, "internal")
+        self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
 
     def call(self, name, owner):
         return self.wait(self.client.call(name, owner, codec="json")).value
 
-    def test_plugins_call_fails(self):
-        self.assertEqual(self.call("cards.show", "ann"), {"owner": "ann", "number": "*9876"})
-        error = self.assertRaises(RelayError, self.call, "cards.show", "")
-        self.assertEqual(error.label, "internal")
-        self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
+    def test_plugins_call(self):
+        self.assert_number_is_hidden(lambda owner: self.call("cards.show", owner))
 
     def test_plugins_call_with_a_model_in_a_struct(self):
         self.assert_number_is_hidden(lambda owner: self.call("cards.page", owner)["card"])
@@ -266,9 +264,11 @@ class MaskingValidatorTests(TypedNodeCase):
             def show_card(job) -> Card:
                 return card_row(owner)
 
-            return self.run_job(show_card).result
+            return self.run_job(show_card)
 
-        self.assert_number_is_hidden(run)
+        self.assertEqual(run("ann").result, {"owner": "ann", "number": "*9876"})
+        self.assertEqual(run("").state, "dead")
+        self.assertEqual(len(self.flushLoggedErrors(BadBody)), 1)
 
     def test_clients_procedure(self):
         def show_card(request) -> Card:

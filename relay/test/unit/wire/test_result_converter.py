@@ -176,7 +176,7 @@ LEAKS = [
     (tuple[int, User], (1, STORED), [1, ANN]),
     (dict[str, User], {"a": ROW}, {"a": ANN}),
     (RootModel[list[User]], [ROW], [ANN]),
-    (list[User], RootModel[list[StoredUser]]([STORED]), [ANN]),
+    (list[Named], RootModel[list[StoredUser]]([STORED]), [ANN]),
     (Team, {"members": [ROW], "lead": ROW, "password": "secret"}, {"members": [ANN], "lead": ANN}),
     (Team, StoredTeam(lead=STORED), {"members": [], "lead": ANN}),
     (User, Account(**ROW), ANN),
@@ -199,24 +199,13 @@ LEAKS = [
     (Owner | Guest, ROW | {"role": "guest"}, ANN | {"role": "guest"}),
     (list[int] | list[Named], [ROW], [ANN]),
     (Box[Price] | Box[User], {"item": ROW}, {"item": ANN}),
-    # These do not fit their annotations at all.
-    (User, {"name": 5, "password": "secret"}, {"name": 5}),
-    (User, [ROW], [ANN]),
-    (list[User], ROW, ANN),
-    (tuple[User, int], (ROW,), [ANN]),
 ]
 """Annotations, results that have a password which they do not declare, and what is left without it."""
 
 
 class ConverterCase(SynchronousTestCase):
-    def setUp(self):
-        self.warnings = []
-
     def send(self, annotation, value, **options):
-        self.warnings.clear()
-        return json.loads(
-            encode_json(ResultConverter(annotation, "show", self.warnings.append, **options).convert(value))
-        )
+        return json.loads(encode_json(ResultConverter(annotation, **options).convert(value)))
 
 
 class FilterTests(ConverterCase):
@@ -231,28 +220,12 @@ class FilterTests(ConverterCase):
     def test_serialize_as_any_keeps_the_fields_of_a_subclass(self):
         self.assertEqual(self.send(list[SerializeAsAny[User]], [STORED]), [ROW])
 
-    def test_row_that_was_assigned_to_a_field_of_a_model(self):
-        team = Team()
-        team.lead = ROW
-        for refuses_misfits in (False, True):
-            self.assertEqual(self.send(Team, team, refuses_misfits=refuses_misfits), {"members": [], "lead": ANN})
-        self.flushWarnings()
-
-    def test_row_that_a_computed_field_returns(self):
-        class Shift(BaseModel):
-            @computed_field
-            def lead(self) -> User:
-                return ROW
-
-        self.assertEqual(self.send(Shift, Shift()), {"lead": ANN})
-        self.flushWarnings()
-
     def test_generic_model_without_arguments_is_limited_to_their_bounds(self):
         class Page(BaseModel, Generic[AnyUser]):
             item: AnyUser
 
-        for refuses_misfits in (False, True):
-            self.assertEqual(self.send(Page, Page(item=STORED), refuses_misfits=refuses_misfits), {"item": ANN})
+        for validates_instances in (False, True):
+            self.assertEqual(self.send(Page, Page(item=STORED), validates_instances=validates_instances), {"item": ANN})
 
     def test_dataclass_keeps_the_aliases_that_it_inherits_from_a_model(self):
         dumped = {"homeAddress": {"zipCode": "0150"}}
@@ -262,9 +235,7 @@ class FilterTests(ConverterCase):
         value = ROW
         for _ in range(sys.getrecursionlimit() * 2 // 3):
             value = Link(value)
-        self.assertIn(
-            b'{"name":"ann"}', encode_json(ResultConverter(Link, "show", self.warnings.append).convert(value))
-        )
+        self.assertIn(b'{"name":"ann"}', encode_json(ResultConverter(Link).convert(value)))
 
     def test_result_that_contains_itself_fails(self):
         value = Link(None)
@@ -278,20 +249,18 @@ class FilterTests(ConverterCase):
     def test_annotation_is_found_behind_a_partial_with_unknown_parameters(self):
         def show(database: "Unknown", job) -> "User": ...  # noqa: F821
 
-        self.assertEqual(
-            ResultConverter.for_handler(functools.partial(show, None), self.warnings.append).convert(ROW), ANN
-        )
+        self.assertEqual(ResultConverter.for_handler(functools.partial(show, None)).convert(ROW), ANN)
 
     def test_annotation_that_cannot_be_resolved_is_reported(self):
         def show(job) -> "Unknown": ...  # noqa: F821
 
-        [gap] = ResultConverter.for_handler(show, self.warnings.append).gaps
+        [gap] = ResultConverter.for_handler(show).gaps
         self.assertIn("cannot be filtered", gap)
 
     def test_annotation_that_raises_is_reported(self):
         def show() -> "Annotated[int, msgspec.Meta(gt=0, ge=0)]": ...
 
-        [gap] = ResultConverter.for_handler(show, self.warnings.append).gaps
+        [gap] = ResultConverter.for_handler(show).gaps
         self.assertIn("cannot be filtered", gap)
 
 
@@ -324,9 +293,3 @@ class SerializeTests(ConverterCase):
                 return self
 
         self.assertEqual(self.send(list[Deck | None], [type("Marked", (Deck,), {})()]), [{"shuffles": 1}])
-
-    def test_misfit_gets_a_warning_without_its_value(self):
-        self.send(Price, {"amount": "secret"})
-        [warning] = self.warnings
-        self.assertIn("amount: int_parsing", warning)
-        self.assertNotIn("secret", warning)

@@ -1,13 +1,27 @@
-"""Tests that a wrong value in a result turns off none of the serializers that mask its secrets."""
+"""Tests that a result which does not fit its annotation is refused, unless it can reveal nothing."""
 
 import dataclasses
+import enum
 import json
 from datetime import date
-from typing import Annotated
+from typing import Annotated, Literal, NamedTuple, Protocol, TypeAliasType
 
+import attrs
+import msgspec
 import pydantic
-from pydantic import BaseModel, Field, PlainSerializer, RootModel, Secret, SecretStr, field_serializer, model_serializer
+from pydantic import (
+    BaseModel,
+    Field,
+    PlainSerializer,
+    RootModel,
+    SecretStr,
+    computed_field,
+    field_serializer,
+    field_validator,
+    model_serializer,
+)
 from twisted.trial.unittest import SynchronousTestCase
+from typing_extensions import TypedDict
 
 from relay.wire.bodies import encode_json
 from relay.wire.typed.results.converter import ResultConverter
@@ -66,109 +80,158 @@ class Wallet(BaseModel):
     card: Card | None = None
 
 
-CARDS = (Card, AnnotatedCard, WrappedCard, DataclassCard)
+class ValidatedCard(BaseModel):
+    number: str
+    limit: int
+    mask_number = field_validator("number")(mask)
 
 
-def card_with(number_type, default=...):
-    return pydantic.create_model("Card", number=(number_type, default), limit=(int, ...))
+class Named(msgspec.Struct):
+    name: str
 
 
-class MisfitTests(SynchronousTestCase):
+class Color(enum.Enum):
+    RED = "red"
+
+
+CARDS = (Card, AnnotatedCard, WrappedCard, DataclassCard, ValidatedCard)
+PLAIN_TYPES = (
+    str,
+    int | None,
+    date,
+    Color,
+    Literal["a"],
+    Annotated[str, Field(max_length=9)],
+    TypeAliasType("Id", str),
+)
+
+
+def records_with(annotation, item):
+    """Return a class of each kind whose only field has that annotation, each with an instance that holds ``item``."""
+    fields = [("name", annotation)]
+    classes = (
+        msgspec.defstruct("Record", fields),
+        dataclasses.make_dataclass("Record", fields),
+        attrs.make_class("Record", {"name": attrs.field(type=annotation)}),
+        NamedTuple("Record", fields),
+        TypedDict("Record", dict(fields)),
+    )
+    model = pydantic.create_model("Record", name=(annotation, ...))
+    return [(cls, cls(name=item)) for cls in classes] + [(model, model.model_construct(name=item))]
+
+
+class MisfitCase(SynchronousTestCase):
     def send(self, annotation, value, **options):
-        warnings = []
-        converter = ResultConverter(annotation, "show", warnings.append, **options)
-        sent = json.loads(encode_json(converter.convert(value)))
+        sent = json.loads(encode_json(ResultConverter(annotation, **options).convert(value)))
         self.flushWarnings()
-        self.assertNotIn(NUMBER, "".join(warnings))
         return sent
 
-    def test_dictionary_with_a_wrong_value(self):
-        for cls in CARDS:
-            self.assertEqual(self.send(cls, MISFIT | {"pin": 1234}), MASKED, cls)
+    def assert_refused(self, annotation, value):
+        for validates_instances in (False, True):
+            try:
+                sent = self.send(annotation, value, validates_instances=validates_instances)
+            except TypeError as error:
+                self.assertIn("does not fit the return annotation", str(error))
+                self.assertNotIn(NUMBER, str(error))
+            else:
+                self.fail(f"{sent} is sent as {annotation}")
 
-    def test_dictionary_with_a_missing_field(self):
-        self.assertEqual(self.send(Card, {"number": NUMBER}), {"number": "*9876"})
 
-    def test_dictionary_in_a_list_of_a_union(self):
-        for cls in CARDS:
-            self.assertEqual(self.send(list[cls | int | None], [MISFIT]), [MASKED], cls)
+class PlainTypeTests(MisfitCase):
+    def test_object_as_the_result(self):
+        for annotation in (*PLAIN_TYPES, None):
+            for value in (MISFIT, [NUMBER], Named(NUMBER), StoredCard(**MISFIT)):
+                self.assert_refused(annotation, value)
 
-    def test_instance_that_was_assigned_a_wrong_value(self):
-        for cls in CARDS:
-            card = cls(number=NUMBER, limit=1)
-            card.limit = "high"
-            self.assertEqual(self.send(cls, card), MASKED | {"limit": "high"}, cls)
+    def test_object_in_a_container(self):
+        for annotation in PLAIN_TYPES:
+            self.assert_refused(list[annotation], [MISFIT])
+            self.assert_refused(dict[str, annotation], {"ann": MISFIT})
+            self.assert_refused(tuple[int, annotation], (1, MISFIT))
 
-    def test_unrelated_model(self):
+    def test_object_in_a_field(self):
+        for annotation in PLAIN_TYPES:
+            for cls, record in records_with(annotation, MISFIT):
+                self.assert_refused(cls, record)
+                self.assert_refused(list[cls], [record])
+
+    def test_object_from_a_computed_field(self):
+        class Shift(BaseModel):
+            @computed_field
+            def lead(self) -> str:
+                return MISFIT
+
+        self.assert_refused(Shift, Shift())
+
+    def test_single_value_of_another_type_is_sent(self):
+        for cls, record in records_with(Color, "red"):
+            self.assertIn("red", str(self.send(list[cls], [record])))
+
+    def test_none_is_sent_for_any_type(self):
+        for annotation in (str, Named, Card, list[Card]):
+            self.assertIsNone(self.send(annotation, None))
+
+    def test_type_that_stands_for_any_object(self):
+        class HasName(Protocol):
+            name: str
+
+        for annotation in (object, HasName, msgspec.Raw):
+            self.assertEqual(self.send(annotation, Named("ann")), {"name": "ann"})
+
+
+class FormTests(MisfitCase):
+    def test_list_for_a_record(self):
+        self.assert_refused(Named, [NUMBER])
+
+    def test_record_for_a_list(self):
+        self.assert_refused(list[str], Named(NUMBER))
+
+    def test_longer_tuple(self):
+        self.assert_refused(tuple[str], ("ann", NUMBER))
+
+    def test_missing_field(self):
+        self.assert_refused(Named, {})
+
+
+class MaskTests(MisfitCase):
+    def test_row_that_fits_is_masked(self):
         for cls in CARDS:
-            self.assertEqual(self.send(cls, StoredCard(**MISFIT)), MASKED, cls)
+            self.assertEqual(self.send(cls, MISFIT | {"limit": 1}), MASKED | {"limit": 1}, cls)
+
+    def test_row_with_a_wrong_value(self):
+        for cls in CARDS:
+            for row in (MISFIT, StoredCard(**MISFIT)):
+                self.assert_refused(cls, row)
+                self.assert_refused(list[cls | int | None], [row])
+                self.assert_refused(msgspec.defstruct("Page", [("card", cls)]), {"card": row})
+
+    def test_instance_that_was_assigned_a_wrong_value_stays_masked(self):
+        card = Card(number=NUMBER, limit=1)
+        card.limit = "high"
+        for validates_instances in (False, True):
+            sent = self.send(Card, card, validates_instances=validates_instances)
+            self.assertEqual(sent, MASKED | {"limit": "high"})
 
     def test_row_that_was_assigned_to_a_field_of_a_model(self):
         wallet = Wallet()
         wallet.card = MISFIT
-        for refuses_misfits in (False, True):
-            self.assertEqual(self.send(Wallet, wallet, refuses_misfits=refuses_misfits), {"card": MASKED})
+        self.assert_refused(Wallet, wallet)
 
-    def test_value_that_its_serializer_cannot_write_is_withheld(self):
-        for cls in (Card, AnnotatedCard, DataclassCard):
-            self.assertEqual(self.send(cls, {"number": int(NUMBER), "limit": 1}), {"number": None, "limit": 1}, cls)
+    def test_value_that_its_serializer_cannot_write(self):
+        self.assert_refused(Masked, int(NUMBER))
 
-    def test_record_that_its_serializer_cannot_write_is_withheld(self):
-        self.assertEqual(self.send(WrappedCard, {"number": int(NUMBER), "limit": 1}), {})
+    def test_root_model(self):
+        self.assert_refused(RootModel[list[Masked]], [NUMBER, None])
 
-    def test_root_model_that_does_not_fit_is_withheld(self):
-        class Numbers(RootModel[list[str]]):
-            @field_serializer("root")
-            def mask_numbers(self, numbers):
-                return [mask(number) for number in numbers]
+    def test_text_for_a_secret_is_masked(self):
+        self.assertEqual(self.send(SecretStr, NUMBER), "**********")
 
-        self.assertIsNone(self.send(Numbers, [NUMBER, None]))
-
-    def test_text_for_a_secret(self):
-        for annotation in (SecretStr, SecretStr | None, Secret[str]):
-            self.assertEqual(self.send(card_with(annotation), MISFIT)["number"], "**********", annotation)
-
-    def test_plain_dataclass_in_a_model(self):
-        @dataclasses.dataclass
-        class Number:
-            digits: str
-
-            @field_serializer("digits")
-            def mask_digits(self, digits):
-                return mask(digits)
-
-        self.assertEqual(self.send(card_with(Number), {"number": Number(NUMBER)}), {"number": {"digits": "*9876"}})
-
-    def test_json_encoders(self):
-        class EncodedCard(BaseModel, json_encoders={str: mask}):
+    def test_serializer_that_pydantic_cannot_apply(self):
+        @pydantic.dataclasses.dataclass(config={"arbitrary_types_allowed": True})
+        class OwnedCard:
             number: str
-            limit: int
+            owner: Named
+            mask_number = field_serializer("number")(lambda self, number: mask(number))
 
-        self.assertEqual(self.send(EncodedCard, MISFIT), MASKED)
-
-    def test_dictionary_for_serialize_as_any(self):
-        self.assertEqual(self.send(pydantic.SerializeAsAny[Card], MISFIT), MASKED)
-
-    def test_single_model_for_a_list(self):
-        self.assertEqual(self.send(list[Card], StoredCard(**MISFIT)), MASKED)
-
-    def test_single_text_for_a_list(self):
-        self.assertEqual(self.send(list[Masked], NUMBER), "*9876")
-
-    def test_keys_of_a_dictionary(self):
-        self.assertEqual(self.send(dict[Masked, int], {NUMBER: "high"}), {"*9876": "high"})
-
-    def test_field_with_exclude_if(self):
-        """This needs pydantic 2.12 or later, as ``constraints.txt`` pins it."""
-        self.assertEqual(self.send(card_with(str, Field(exclude_if=str.isdigit)), MISFIT), {"limit": None})
-
-    def test_serializer_gets_the_converted_value(self):
-        class Person(BaseModel):
-            born: date
-            height: int
-
-            @field_serializer("born")
-            def keep_year(self, born):
-                return born.year
-
-        self.assertEqual(self.send(Person, {"born": "1990-05-17"}), {"born": 1990})
+        self.assert_refused(OwnedCard, OwnedCard(NUMBER, Named("ann")))
+        self.assert_refused(Annotated[Named, PlainSerializer(str)], Named(NUMBER))

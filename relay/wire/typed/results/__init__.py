@@ -11,7 +11,5 @@ Modules:
     annotations  finds the type of a handler's result
     shapes       the tree, and the quick check that a value needs no change
     fields       reads the fields of structs, dataclasses, models and other records
-    validators   finds the application's validators, which may mask a field
     traversal    rebuilds a value that does need a change
-    misfits      applies serializers to the parts of a value that pydantic has refused
 """

@@ -1,7 +1,4 @@
-"""Converts a handler's result to the value that is sent, and warns its author if the two disagree.
-
-A warning names a key, but never its value, and is logged once for each handler.
-"""
+"""Converts a handler's result to the value that is sent, and refuses one that does not fit its annotation."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from typing import Any
 from relay.wire.typed.pydantic_bodies import Validator
 from relay.wire.typed.results.annotations import function_of, result_type_of
 from relay.wire.typed.results.shapes import shape_of
-from relay.wire.typed.results.traversal import Differences, Traversal
+from relay.wire.typed.results.traversal import Traversal, misfit_error
 from relay.wire.typed.type_hints import members_of
 from relay.wire.typed.unenforced import result_gaps
 
@@ -23,32 +20,25 @@ class ResultConverter:
     """Applies one handler's return annotation to its results.
 
     Args:
-        where: The handler's name, for warnings.
-        warn: Logs a warning.
-        refuses_misfits: Whether a result fails if it does not fit an annotation of pydantic models. That is so for the
-            calls of plugins.
+        validates_instances: Whether pydantic validates the whole result if the annotation has models, as for the
+            calls of plugins. Otherwise it only converts rows, because a model's validators may change a room's state.
 
     Attributes:
         is_needed: Whether the annotation can make a difference. If not, ``convert`` need not be called.
         gaps: Describes the parts of the annotation that ``for_handler`` has found it cannot apply.
     """
 
-    def __init__(self, annotation: Any, where: str, warn: Callable[[str], None], refuses_misfits: bool = False) -> None:
+    def __init__(self, annotation: Any, validates_instances: bool = False) -> None:
         self._shape = shape_of(annotation)
-        self._where = where
-        self._warn = warn
-        validator = self._shape.validator if refuses_misfits else None
+        validator = self._shape.validator if validates_instances else None
         self._models = validator if validator is not None and validator.has_models else None
         self.is_needed = self._shape.needs_check or self._models is not None
         self.gaps: list[str] = []
         # msgspec would write the bytes beside a model in another way than pydantic does for a call.
         self._may_skip = self._shape.validator is self._shape.nested_validator
-        self._has_warned = False
 
     @classmethod
-    def for_handler(
-        cls, handler: Callable[..., Any], warn: Callable[[str], None], envelope: type | None = None
-    ) -> ResultConverter:
+    def for_handler(cls, handler: Callable[..., Any], envelope: type | None = None) -> ResultConverter:
         """Return the converter for a handler whose annotations need not be valid. The caller must refuse its ``gaps``.
 
         Args:
@@ -57,9 +47,9 @@ class ResultConverter:
         where = getattr(function_of(handler), "__qualname__", "a handler")
         try:
             annotation = _without_envelope(result_type_of(handler), envelope)
-            converter = cls(annotation, where, warn)
+            converter = cls(annotation)
         except Exception as error:  # noqa: BLE001 - a postponed annotation is an expression, and can raise anything
-            converter = cls(Any, where, warn)
+            converter = cls(Any)
             converter.gaps.append(
                 f"the results of {where} cannot be filtered, because its return annotation cannot be resolved "
                 f"({error}); import its types at the top of the module, and not under TYPE_CHECKING"
@@ -75,8 +65,10 @@ class ResultConverter:
             keeps_bytes: Whether the codec can represent bytes.
 
         Raises:
-            TypeError, ValueError, RecursionError: The result cannot be encoded, or see ``refuses_misfits``.
+            TypeError, ValueError, RecursionError: The result does not fit the annotation, or cannot be encoded.
         """
+        if type(result) in self._shape.plain_types:
+            return result
         if self._models is not None:
             return self._convert_to_models(self._models, result, keeps_bytes)
 
@@ -85,37 +77,18 @@ class ResultConverter:
                 return result
         except RecursionError:
             pass  # The traversal needs no recursion.
-        return self._rebuild(result, keeps_bytes)
-
-    def _rebuild(self, result: Any, keeps_bytes: bool) -> Any:
         traversal = Traversal(keeps_bytes)
-        converted = traversal.run(self._shape, result)
-        self._warn_of_form(traversal.differences)
-        return converted
+        return _checked(traversal.run(self._shape, result), traversal)
 
     def _convert_to_models(self, validator: Validator, result: Any, keeps_bytes: bool) -> Any:
-        narrowed = validator.narrow(result)
-        try:
-            output = validator.serialize(narrowed, keeps_bytes, strict=True)
-        except ValueError:
-            # An instance is not validated again, so a row may have been assigned to one of its fields.
-            output = validator.serialize(narrowed, keeps_bytes)
-            if self._shape.may_mask:
-                # The call has not failed, but pydantic has written that row without its model's serializers.
-                return self._rebuild(narrowed, keeps_bytes)
-        else:
-            if not self._shape.has_duck_typing:
-                return output
-        return Traversal().filter_serialized(self._shape, output)
+        traversal = Traversal(keeps_bytes)
+        return _checked(traversal.write_instances(self._shape, validator, validator.narrow(result)), traversal)
 
-    def _warn_of_form(self, differences: Differences) -> None:
-        if self._has_warned or not differences.form:
-            return
-        self._has_warned = True
-        self._warn(
-            f"{self._where} has sent a result that differs from its return annotation: {differences.form}; "
-            "return a value of that type, or correct the annotation"
-        )
+
+def _checked(output: Any, traversal: Traversal) -> Any:
+    if traversal.differences.form:
+        raise misfit_error(traversal.differences.form)
+    return output
 
 
 def _without_envelope(annotation: Any, envelope: type | None) -> Any:

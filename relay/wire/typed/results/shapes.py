@@ -1,19 +1,22 @@
 """Reads an annotation into a tree of shapes, which says where in a value there are records, and which fields they have.
 
 Most results are instances of exactly the annotated classes. ``Shape.is_exact`` recognizes those without copying them,
-and looks only at the fields that can contain a record or need a serializer.
+and looks at each field, because an object that stands where a plain type is declared would be sent whole.
 
 A type can contain itself, so records and aliases read their contents on first use, and are cached.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import typing
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from functools import cached_property, lru_cache
+from operator import attrgetter
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeVar
+from uuid import UUID
 
 import msgspec
 
@@ -35,20 +38,12 @@ from relay.wire.typed.results.fields import (
     resolve_leniently,
     substitute,
 )
-from relay.wire.typed.results.validators import (
-    fields_with_validators,
-    has_custom_schema,
-    is_validating_metadata,
-    validates_all_fields,
-)
 from relay.wire.typed.type_hints import is_custom_class, is_typed_dict, parts_of
-
-if TYPE_CHECKING:
-    from pydantic import TypeAdapter
 
 ARRAY_TYPES: Final = (list, tuple, set, frozenset)
 SCALAR_TYPES: Final = frozenset((NoneType, bool, int, float, str, bytes))
 
+_PLAIN_TYPES: Final = SCALAR_TYPES | {date, datetime, time, timedelta, Decimal, UUID, msgspec.UnsetType}
 _CONTAINER_MODULES: Final = ("builtins", "collections", "collections.abc")
 
 
@@ -62,12 +57,13 @@ class Shape:
         has_secrets: Whether it has a type such as ``SecretStr``, outside any record.
         needs_check: Whether ``is_exact`` can be false.
         has_serializer: Whether a serializer of its own writes it, which may be a mask.
-        has_validator: Whether the application validates it as a whole, which may be a mask too.
+        plain_types: For a type without parts or serializers, the classes whose instances are exact. They include those
+            of other such types, because a single value of the wrong type reveals no field.
     """
 
     cls: Any = None
     has_serializer = False
-    has_validator = False
+    plain_types: frozenset[type] = frozenset()
 
     def __init__(self, annotation: Any, children: Sequence[Shape] = ()) -> None:
         self.annotation = annotation
@@ -90,49 +86,16 @@ class Shape:
         return validator
 
     @cached_property
-    def adapter(self) -> TypeAdapter[Any]:
-        """pydantic's adapter, also for a plain type. Use it only within an annotation that has a ``validator``."""
-        from pydantic import TypeAdapter
-
-        return TypeAdapter(self.annotation) if self.validator is None else self.validator.adapter
-
-    @cached_property
-    def may_mask(self) -> bool:
-        """Whether it has a serializer, a secret, an ``exclude_if`` or a validator of rows at any depth."""
+    def has_literals(self) -> bool:
+        """Whether it has a ``Literal`` at any depth. pydantic writes any value in its place without a complaint."""
         pending: list[Shape] = [self]
         for named in named_shapes_in(self):
-            if isinstance(named, AliasShape):
-                pending.append(named.inner)
-            elif named.has_masks:
-                return True
-            else:
-                pending += named.field_shapes.values()
+            pending += named.field_shapes.values() if isinstance(named, RecordShape) else [named.inner]
         while pending:
             shape = pending.pop()
-            if shape.has_serializer or (shape.has_validator and shape.has_records):
+            if isinstance(shape, LeafShape) and shape.choices:
                 return True
             pending += shape.children
-        return False
-
-    @cached_property
-    def encloses_validator(self) -> bool:
-        """Whether it or a part has a validator, apart from the records that are converted one by one.
-
-        A named tuple is not among those, because pydantic validates even its instances, but only within a row.
-        """
-        expanded: list[Any] = []
-        pending: list[Shape] = [self]
-        while pending:
-            shape = pending.pop()
-            if isinstance(shape, RecordShape) and not shape.is_array:
-                continue
-            if shape.has_validator:
-                return True
-            if not isinstance(shape, RecordShape | AliasShape):
-                pending += shape.children
-            elif shape.annotation not in expanded:
-                expanded.append(shape.annotation)
-                pending += shape.field_shapes.values() if isinstance(shape, RecordShape) else [shape.inner]
         return False
 
     @cached_property
@@ -152,8 +115,10 @@ class Shape:
         """Return whether ``value`` can certainly be encoded as it is."""
         return True
 
-    def are_exact(self, values: Iterable[Any]) -> bool:
+    def are_exact(self, values: Collection[Any]) -> bool:
         """Return whether each of ``values`` is exact."""
+        if self.plain_types:
+            return self.plain_types.issuperset(map(type, values))
         return not self.needs_check or all(map(self.is_exact, values))
 
 
@@ -164,13 +129,14 @@ class LeafShape(Shape):
         super().__init__(annotation)
         self.choices = typing.get_args(annotation) if typing.get_origin(annotation) is Literal else ()
         self.cls = type(self.choices[0]) if self.choices else typing.get_origin(annotation) or annotation
-        self.needs_check = self.cls not in SCALAR_TYPES and is_custom_class(self.cls)
+        self.needs_check = True
+        if self.cls in SCALAR_TYPES or not is_custom_class(self.cls):
+            self.plain_types = _PLAIN_TYPES | {self.cls}
         self._encodes_itself = belongs_to_pydantic(self.cls)
         self.has_serializer = self.has_secrets = self._encodes_itself and hasattr(self.cls, "get_secret_value")
-        self.has_validator = has_custom_schema(self.cls)
 
     def is_exact(self, value: Any) -> bool:
-        return not self.needs_check or (self._encodes_itself and type(value) is self.cls)
+        return type(value) in self.plain_types or (self._encodes_itself and type(value) is self.cls)
 
 
 class AnnotatedShape(Shape):
@@ -188,10 +154,11 @@ class AnnotatedShape(Shape):
         self.metadata = annotation.__metadata__
         hooks = {type(each).__name__ for each in self.metadata if hasattr(each, "__get_pydantic_core_schema__")}
         self.has_serializer = bool(hooks & {"PlainSerializer", "WrapSerializer"})
-        self.has_validator = any(map(is_validating_metadata, self.metadata))
         self.allows_subclasses = "SerializeAsAny" in hooks
         self._has_hooks = bool(hooks)
         self.needs_check |= self._has_hooks
+        if not self._has_hooks:
+            self.plain_types = inner.plain_types
 
     def is_exact(self, value: Any) -> bool:
         return not self._has_hooks and self.inner.is_exact(value)
@@ -234,9 +201,13 @@ class MappingShape(Shape):
         super().__init__(annotation, [key, item])
         self.key = key
         self.item = item
+        self._checks_keys = key.needs_check and not key.plain_types
+        self.needs_check = self._checks_keys or item.needs_check
 
     def is_exact(self, value: Any) -> bool:
-        return type(value) is dict and self.key.are_exact(value) and self.item.are_exact(value.values())
+        if type(value) is not dict or (self._checks_keys and not self.key.are_exact(value)):
+            return False
+        return self.item.are_exact(value.values())
 
 
 class UnionShape(Shape):
@@ -254,8 +225,12 @@ class UnionShape(Shape):
             inner = member.inner if isinstance(member, AnnotatedShape) else member
             for cls in inner.members_by_class if isinstance(inner, UnionShape) else [inner.cls]:
                 self.members_by_class.setdefault(cls, []).append(member)
+        if all(member.plain_types for member in members):
+            self.plain_types = frozenset().union(*(member.plain_types for member in members))
 
     def is_exact(self, value: Any) -> bool:
+        if type(value) in self.plain_types:
+            return True
         # With several, ``list[int] | list[User]`` would pass for its first member, whose items are not looked at.
         members = self.members_by_class.get(type(value), ())
         return len(members) == 1 and members[0].is_exact(value)
@@ -270,11 +245,9 @@ class AliasShape(Shape):
         self.cls = annotation if is_model_class(annotation) else None
         decorators = getattr(self.cls, "__pydantic_decorators__", None)
         self.has_serializer = bool(decorators and (decorators.model_serializers or decorators.field_serializers))
-        if self.cls is not None:
-            self.has_validator = validates_all_fields(self.cls) or bool(fields_with_validators(self.cls, ["root"]))
         parts = parts_of(self.cls or _value_of_alias(annotation))
         self.has_records = any(map(is_record_class, parts))
-        self.needs_check = self.has_records or any(map(belongs_to_pydantic, parts))
+        self.needs_check = True
 
     @cached_property
     def inner(self) -> Shape:
@@ -288,7 +261,7 @@ class AliasShape(Shape):
     def is_exact(self, value: Any) -> bool:
         if self.cls is None:
             return self.inner.is_exact(value)
-        return type(value) is self.cls and (not self.inner.has_records or self.inner.is_exact(value.root))
+        return type(value) is self.cls and self.inner.is_exact(value.root)
 
 
 class RecordShape(Shape):
@@ -320,7 +293,6 @@ class RecordShape(Shape):
         self.allows_extra = config is not None and config.get("extra") == "allow"
         decorators = getattr(cls, "__pydantic_decorators__", None)
         self.has_serializer = bool(decorators and decorators.model_serializers)
-        self.has_validator = validates_all_fields(cls)
         self._has_config = bool(config)
 
     @cached_property
@@ -352,20 +324,6 @@ class RecordShape(Shape):
         return names
 
     @cached_property
-    def validated_fields(self) -> set[str]:
-        """The names of the fields that have validators of their own."""
-        annotated = {name for name, shape in self.field_shapes.items() if shape.encloses_validator}
-        return annotated | fields_with_validators(self.record_class, self.fields)
-
-    @cached_property
-    def has_dormant_decorators(self) -> bool:
-        """Whether it is a plain dataclass with pydantic's decorators, which apply only within a type of pydantic's."""
-        if not dataclasses.is_dataclass(self.record_class) or hasattr(self.record_class, "__pydantic_validator__"):
-            return False
-        # Older versions of pydantic replace the decorators with a list of them.
-        return self.has_unread_decorators or self.has_serializer or bool(self.serialized_fields)
-
-    @cached_property
     def has_unread_decorators(self) -> bool:
         """Whether its methods are still wrapped in pydantic's decorators. This does not resolve the fields' types."""
         attributes = (each for base in self.cls.__mro__ for each in vars(base).values())
@@ -373,18 +331,16 @@ class RecordShape(Shape):
 
     @cached_property
     def has_masks(self) -> bool:
-        """Whether the class itself, apart from the types of its fields, may mask or hide a field."""
+        """Whether the class has a serializer or a condition that may hide a value, which only pydantic can apply."""
         has_conditions = any(field.excludes for field in self.fields.values())
-        has_field_masks = bool(self.serialized_fields or self.validated_fields)
-        return has_conditions or has_field_masks or self.has_dormant_decorators
+        return has_conditions or self.has_serializer or bool(self.serialized_fields)
 
     @cached_property
     def _exact_class(self) -> Any:
         """The class whose instances write just the declared fields, or None if not even its own do."""
         if self.is_model:
             # Nothing validates what a computed field returns.
-            computed = (self.field_shapes[name] for name, field in self.fields.items() if field.is_computed)
-            return None if any(shape.has_records for shape in computed) else self.cls
+            return None if any(field.is_computed for field in self.fields.values()) else self.cls
         needs_pydantic = any(field.needs_pydantic for field in self.fields.values())
         # msgspec writes all the attributes of an attrs instance, including those that were added later.
         has_open_attributes = hasattr(self.cls, "__attrs_attrs__") and self.cls.__dictoffset__ != 0
@@ -393,29 +349,39 @@ class RecordShape(Shape):
     @cached_property
     def _checked_fields(self) -> list[tuple[str, Shape]]:
         shapes = self.field_shapes.items()
-        # A model applies its own serializers.
-        return [(name, shape) for name, shape in shapes if (shape.has_records if self.is_model else shape.needs_check)]
+        return [(name, shape) for name, shape in shapes if shape.needs_check and not self.fields[name].is_excluded]
+
+    @cached_property
+    def _plain_columns(self) -> list[tuple[attrgetter[Any], frozenset[type]]] | None:
+        """A getter and the plain types for each checked field, or None unless they are all plain attributes."""
+        if self.is_model or self.cls is dict or not all(shape.plain_types for _, shape in self._checked_fields):
+            return None
+        return [(attrgetter(name), shape.plain_types) for name, shape in self._checked_fields]
 
     def is_exact(self, value: Any) -> bool:
         if type(value) is not self._exact_class:
             return False
-        if type(value) is dict:
-            if not value.keys() <= self.fields.keys():
-                return False
-            return all(shape.is_exact(value[name]) for name, shape in self._checked_fields if name in value)
-        for name, shape in self._checked_fields:  # noqa: SIM110 - a generator would be slower
-            if not shape.is_exact(getattr(value, name, None)):
+        if self.cls is dict and not value.keys() <= self.fields.keys():
+            return False
+
+        # Reading a model's attribute would warn of a deprecated field.
+        entries = vars(value) if self.is_model else value if self.cls is dict else None
+        for name, shape in self._checked_fields:
+            item = getattr(value, name, None) if entries is None else entries.get(name)
+            if item is not None and type(item) not in shape.plain_types and not shape.is_exact(item):
                 return False
         return True
 
-    def are_exact(self, values: Iterable[Any]) -> bool:
-        if self._checked_fields or self.cls is dict:
+    def are_exact(self, values: Collection[Any]) -> bool:
+        if self._plain_columns is None:
             return all(map(self.is_exact, values))
-        cls = self._exact_class
-        for value in values:  # noqa: SIM110 - a generator would be slower
-            if type(value) is not cls:
-                return False
-        return True
+        # Fast path: a column of many records is checked without a step in Python for each.
+        if not {self._exact_class}.issuperset(map(type, values)):
+            return False
+        try:
+            return all(types.issuperset(map(type, map(read, values))) for read, types in self._plain_columns)
+        except AttributeError:  # A field that has no value is not written.
+            return all(map(self.is_exact, values))
 
 
 ANYTHING: Final = Shape(Any)

@@ -1,27 +1,24 @@
 """Rebuilds a result along its shape, and notes how the two differ.
 
 Filtering only removes. It starts from what the value would write by itself, so a subclass that hides or masks a field
-of its base still does so. A part that does not fit its shape is filtered as far as possible, and never refused.
-It still gets its serializers, because they may mask a secret. For the same reason, a row
-loses the values that its validators would have seen.
+of its base still does so. A value that does not fit is refused, because nothing says which of its parts are hidden.
 
 msgspec can encode values that are too deep for recursive Python functions. So each step is a generator, which yields a
 shape and a value where it would call itself, and ``Traversal.run`` keeps the stack.
-
-Only the fields whose types can hold others are inspected, because inspecting all would slow every result.
 """
 
 from __future__ import annotations
 
+import annotationlib
 import dataclasses
 import enum
 from collections.abc import Generator, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, is_protocol
 
 import msgspec
 
+from relay.wire.typed.protobuf_bodies import is_message
 from relay.wire.typed.pydantic_bodies import Validator, find_validator, is_model_class
-from relay.wire.typed.results import misfits
 from relay.wire.typed.results.fields import Field, is_record_class
 from relay.wire.typed.results.shapes import (
     ARRAY_TYPES,
@@ -53,7 +50,7 @@ class Differences:
         wrong_tags: The number of wrong tags and literals.
         misfits: The number of missing fields and of values of another type.
         undeclared: The keys that the shape does not declare.
-        form: Describes the first difference that could not be repaired.
+        form: Describes the first difference because of which the value must not be sent.
     """
 
     misplaced: int = 0
@@ -98,7 +95,6 @@ class Traversal:
         self._keeps_bytes = keeps_bytes
         self._is_serialized = is_serialized
         self._open_trials = 0
-        self._open_refusals = 0
         self._trials: dict[tuple[Shape, int], tuple[Any, Differences, Any]] = {}
 
     def run(self, shape: Shape, value: Any) -> Any:
@@ -112,8 +108,7 @@ class Traversal:
                 stack.pop()
                 result = finished.value
                 continue
-            # Plain parts are looked at only to choose among the members of a union.
-            if shape.needs_check or self._open_trials:
+            if self._open_trials or not _is_final(shape, result):
                 if len(stack) >= STACK_MAX:
                     raise RecursionError("the result is nested too deeply, or contains itself")
                 stack.append(self._visit(shape, result))
@@ -126,26 +121,32 @@ class Traversal:
         traversal.differences = self.differences
         return traversal.run(shape, output)
 
+    def write_instances(self, shape: Shape, validator: Validator, value: Any) -> Any:
+        """Have pydantic write a part that needs no conversion."""
+        # Outside models, relay reads bytes as msgspec writes them.
+        keeps_bytes = self._keeps_bytes or not validator.has_models
+        try:
+            output = validator.serialize(value, keeps_bytes, strict=True)
+        except ValueError:
+            # An instance is not validated again, so a field may hold a row, which pydantic would send whole.
+            if not shape.is_exact(value):
+                raise misfit_error("a field has a value that pydantic cannot write as its type") from None
+            output = validator.serialize(value, keeps_bytes)
+        if shape.has_duck_typing or (shape.has_literals and not shape.is_exact(value)):
+            return self.filter_serialized(shape, output)
+        return output
+
     def _visit(self, shape: Shape, value: Any, is_outermost: bool = False) -> Step:
         validator = None
         if not self._is_serialized and not self._open_trials:
             validator = shape.validator if is_outermost else shape.nested_validator
-        return self._visit_parts(shape, value) if validator is None else self._visit_whole(shape, validator, value)
-
-    def _visit_whole(self, shape: Shape, validator: Validator, value: Any) -> Step:
-        """Have pydantic write a value, and visit its parts only if pydantic refuses it."""
-        try:
-            return self._serialize(shape, validator, value)
-        except Exception as error:  # noqa: BLE001 - the work is done, so the value is filtered, with a warning
-            self._note_form(_describe_failure(error))
-        if shape.has_serializer and not isinstance(shape, RecordShape):
-            return misfits.serialize_value(shape, value)
-        if shape.encloses_validator and _needs_conversion(shape, value):
+        if validator is None:
+            return (yield from self._visit_parts(shape, value))
+        if value is None:
             return None
-        self._open_refusals += 1
-        result = yield from self._visit_parts(shape, value)
-        self._open_refusals -= 1
-        return result
+        if not _needs_conversion(shape, value):
+            return self.write_instances(shape, validator, value)
+        return self._write_rows(shape, validator, value)
 
     def _visit_parts(self, shape: Shape, value: Any) -> Step:
         match shape:
@@ -154,12 +155,10 @@ class Traversal:
             case UnionShape():
                 return (yield from self._visit_union(shape, value))
             case AnnotatedShape():
-                if self._must_mask(shape) and not _consists_of_instances(shape, value):
-                    return (yield shape.inner, value)  # Unlike an instance of a subclass, a row does not mask itself.
                 if shape.allows_subclasses or (shape.has_serializer and self._is_serialized):
                     return value
-                if shape.has_serializer and shape.validator is not None:
-                    self._note_form("a serializer is not applied")
+                if shape.has_serializer and not self._open_trials:
+                    self._note_form("pydantic cannot apply a serializer beside a struct")
                 return (yield shape.inner, value)
             case AliasShape():
                 return value if type(value) is shape.cls and shape.is_exact(value) else (yield shape.inner, value)
@@ -169,57 +168,52 @@ class Traversal:
                 self._compare_leaf(shape, value)
         return value
 
-    def _serialize(self, shape: Shape, validator: Validator, value: Any) -> Any:
-        """Have pydantic write a part that it describes."""
-        is_converted = _needs_conversion(shape, value)
-        if is_converted:
-            value = validator.adapter.validate_python(value, from_attributes=True, by_name=True)
-        # Outside models, relay reads bytes as msgspec writes them.
-        keeps_bytes = self._keeps_bytes or not validator.has_models
+    def _write_rows(self, shape: Shape, validator: Validator, value: Any) -> Any:
+        """Have pydantic convert a part to the types that it describes, and write it."""
         try:
-            output = validator.serialize(value, keeps_bytes, strict=True)
+            instances = validator.adapter.validate_python(value, from_attributes=True, by_name=True)
+        except ValueError as error:
+            raise misfit_error(_describe_failure(error)) from None
+        try:
+            return self.write_instances(shape, validator, instances)
         except ValueError:
-            if keeps_bytes or not is_converted:
-                raise
-            # JSON mode refuses bytes that are not UTF-8. The row would then be sent without its serializers.
-            output = validator.serialize(value, keeps_bytes=True, strict=True)
-        return self.filter_serialized(shape, output) if shape.has_duck_typing else output
+            # JSON mode refuses bytes that are not UTF-8, which msgspec can write as base64.
+            return validator.serialize(instances, keeps_bytes=True, strict=True)
 
     def _compare_leaf(self, shape: LeafShape, value: Any) -> None:
         if shape.cls in type(value).__mro__ and (not shape.choices or value in shape.choices):
             return
-        if isinstance(value, (dict, *ARRAY_TYPES)) or is_record_class(type(value)):
-            self.differences.misplaced += 1
+        if _has_parts(value):
+            if self._accepts_parts(shape, value):
+                self.differences.misplaced += 1
+            else:
+                self._note_misplaced(shape, value)
         elif shape.choices:
             self.differences.wrong_tags += all(value != getattr(each, "value", each) for each in shape.choices)
         elif shape.cls in SCALAR_TYPES:  # Other types, such as dates, may be given in their encoded form.
             self.differences.misfits += (shape.cls, type(value)) not in ((float, int), (bytes, str))
 
+    def _accepts_parts(self, shape: LeafShape, value: Any) -> bool:
+        """Return whether an object or an array may stand for a type that it does not inherit from."""
+        if self._is_serialized:
+            return shape.cls not in SCALAR_TYPES  # An enumeration or a custom class chooses its own form.
+        is_any_record = shape.cls is msgspec.Struct or is_model_class(shape.cls)  # These declare no fields.
+        return is_any_record or shape.cls is msgspec.Raw or is_protocol(shape.cls) or isinstance(value, shape.cls)
+
     def _visit_container(self, shape: ArrayShape | MappingShape | TupleShape, value: Any) -> Step:
         if is_model_class(type(value)):
-            return (yield from self._visit_foreign_model(shape, value))
-        if isinstance(shape, TupleShape):
-            if isinstance(value, ARRAY_TYPES) and len(value) == len(shape.items):
-                return (yield from _visit_each(zip(shape.items, value, strict=True)))
-            self.differences.misfits += 1
-            shape = ArrayShape(list, UnionShape(Any, shape.items or [shape_of(None)]))
-
-        is_mapping = isinstance(shape, MappingShape)
+            return self._filter_foreign_model(shape, value)
         if isinstance(value, ARRAY_TYPES):
-            self.differences.misplaced += is_mapping
-            return (yield from _visit_each((shape.item, item) for item in value))
-        self.differences.misfits += not (is_mapping and isinstance(value, dict))
+            if isinstance(shape, ArrayShape):
+                return (yield from _visit_each((shape.item, item) for item in value))
+            if isinstance(shape, TupleShape) and len(value) == len(shape.items):
+                return (yield from _visit_each(zip(shape.items, value, strict=True)))
+
         entries = _entries_of(value)
-        if entries is None:
-            return (yield shape.item, value) if value is not None and self._must_mask(shape.item) else value
-        if not is_mapping:
-            # A single record has been returned for a list of them.
-            records = _records_in(shape)
-            self.differences.misplaced += 1
-            return (yield UnionShape(Any, records), value) if records else value
-        if isinstance(shape, MappingShape) and self._must_mask(shape.key):
-            keys = yield from _visit_each((shape.key, entry.key) for entry in entries)
-            entries = [entry._replace(key=key) for entry, key in zip(entries, keys, strict=True) if key is not None]
+        if entries is None or not isinstance(shape, MappingShape):
+            self._note_misplaced(shape, value)
+            return value
+        self.differences.misfits += not isinstance(value, dict)
         items = yield from _visit_each((shape.item, entry.value) for entry in entries)
         return items if _is_array(value) else {entry.key: item for entry, item in zip(entries, items, strict=True)}
 
@@ -262,71 +256,32 @@ class Traversal:
     def _visit_record(self, shape: RecordShape, value: Any) -> Step:
         if shape.has_serializer and self._is_serialized:
             return value
-        if self._must_mask(shape) and shape.has_dormant_decorators:
-            return misfits.serialize_value(shape, value)
+        if shape.has_masks and not self._is_serialized and not self._open_trials:
+            self._note_form(f"pydantic cannot apply the serializers of {shape.record_class.__name__} beside a struct")
         if is_model_class(type(value)):
             return (yield from self._visit_model(shape, value))
-        if self._misses_validators(shape, value) and shape.validator is None and dataclasses.is_dataclass(shape.cls):
-            # pydantic has refused only the enclosing value, and this row may fit.
-            value = misfits.convert_if_fitting(shape, value)
 
         entries = _entries_of(value)
-        if entries is None and isinstance(value, ARRAY_TYPES):
-            if not shape.is_array:
-                self.differences.misplaced += 1
-                if isinstance(value, tuple) and self._must_mask(shape):
-                    return None  # It is a database's row, and nothing says which of its columns needs the mask.
-                return (yield from _visit_each((shape, item) for item in value))
+        if entries is None and shape.is_array and isinstance(value, ARRAY_TYPES):
             keys = [*shape.tag, *(field.key for field in shape.fields.values())]
             entries = [_Entry(keys[index] if index < len(keys) else index, item) for index, item in enumerate(value)]
         if entries is None:
-            self.differences.misfits += 1
-            may_be_parsed = shape.has_validator and type(value) in SCALAR_TYPES  # Only a validator can accept a text.
-            return None if may_be_parsed and self._must_mask(shape) else value
+            self._note_misplaced(shape, value)
+            return value
 
-        misses_validators = self._misses_validators(shape, value)
-        if misses_validators and shape.has_serializer:
-            return {}
-        if not shape.is_model and not self._is_serialized:
-            self._note_ignored_declarations(shape)
         written: dict[Any, Any] = {}
         for key, item, field in self._match_fields(shape, entries):
-            if misses_validators and misfits.is_withheld(shape, field):
-                written[key] = None
-                continue
-            is_final = field is None or (field.has_serializer and self._is_serialized)
+            is_final = field is None or (self._is_serialized and field.name in shape.serialized_fields)
             written[key] = item if field is None or is_final else (yield shape.field_shapes[field.name], item)
         if not self._is_serialized and shape.nested_validator is None:
             return (yield from self._complete(shape, value, written))
-        if self._must_mask(shape):
-            values = _values_by_name(shape, entries)
-            if shape.has_serializer:
-                return misfits.serialize_record(shape, values)
-            _mask_fields(shape, values, written, misses_validators)
         return list(written.values()) if _is_array(value) else written
-
-    def _must_mask(self, shape: Shape) -> bool:
-        """Return whether ``shape`` has masks that pydantic would have applied, had the value fitted."""
-        return self._open_refusals > 0 and not self._open_trials and shape.may_mask
-
-    def _misses_validators(self, shape: RecordShape, value: Any) -> bool:
-        """Return whether ``value`` is a row that the validators of ``shape`` would have seen, had it fitted."""
-        if not self._must_mask(shape) or not _needs_conversion(shape, value):
-            return False
-        return shape.has_validator or bool(shape.validated_fields)
 
     def _visit_model(self, shape: RecordShape, model: Any) -> Step:
         """Filter an instance of a model, which may be a subclass of the declared class, or unrelated to it."""
         own_shape = shape_of(type(model))
         if not isinstance(own_shape, RecordShape):
-            return (yield from self._visit_foreign_model(shape, model))
-
-        must_mask = self._must_mask(shape)
-        is_unrelated = not isinstance(model, shape.cls)
-        misses_validators = self._misses_validators(shape, model)
-        values = vars(model) | (model.model_extra or {})
-        if must_mask and is_unrelated and shape.has_serializer:
-            return {} if misses_validators else misfits.serialize_record(shape, values)
+            return self._filter_foreign_model(shape, model)
 
         output, has_declared_types = self._serialize_as_own_class(model)
         if not isinstance(output, dict):
@@ -336,46 +291,20 @@ class Traversal:
         entries = [_Entry(key, item, own_shape.fields_by_key.get(key)) for key, item in output.items()]
         written: dict[Any, Any] = {}
         for key, item, field in self._match_fields(shape, entries, keeps_unknown=shape.has_serializer):
-            if misses_validators and misfits.is_withheld(shape, field):
-                written[key] = None
-                continue
             written[key] = item
             if field is None or field.has_serializer:
                 continue
             source = own_shape.fields.get(field.name)
             if has_declared_types and source is not None and source.annotation == field.annotation:
                 continue  # pydantic has limited it to that annotation.
-            if self._lacks_masks(shape.field_shapes[field.name], source, values.get(field.name)):
-                # Start from the attribute, so that no serializer runs twice, unless that would undo the model's mask.
-                has_own_mask = own_shape.has_serializer or source is None or source.has_serializer
-                original = item if has_own_mask else getattr(model, field.name)
-                written[key] = yield shape.field_shapes[field.name], original
-            else:
-                written[key] = self.filter_serialized(shape.field_shapes[field.name], item)
+            written[key] = self.filter_serialized(shape.field_shapes[field.name], item)
         if not self._is_serialized and shape.nested_validator is None:
             return (yield from self._complete(shape, None, written))
-        if must_mask and is_unrelated:
-            _mask_fields(shape, values, written, misses_validators)
         return written
 
-    def _lacks_masks(self, shape: Shape, source: Field | None, value: Any) -> bool:
-        """Return whether a model may have written its field ``source`` without the serializers of ``shape``."""
-        if not self._must_mask(shape):
-            return False
-        if source is None or source.annotation != shape.annotation:
-            return True
-        return shape.has_records and not shape.is_exact(value)
-
-    def _visit_foreign_model(self, shape: Shape, model: Any) -> Step:
+    def _filter_foreign_model(self, shape: Shape, model: Any) -> Any:
         """Filter a root model, or a model in the place of a container."""
         output, _ = self._serialize_as_own_class(model)
-        if self._must_mask(shape):
-            # Serializers get the original values, unless that would undo a mask of the model's own.
-            own_shape = shape_of(type(model))
-            if isinstance(own_shape, AliasShape) and not own_shape.has_serializer:
-                return (yield shape, model.root)
-            if own_shape not in _records_in(shape):
-                return (yield shape, output)
         return self.filter_serialized(shape, output)
 
     def _serialize_as_own_class(self, model: Any) -> tuple[Any, bool]:
@@ -413,8 +342,6 @@ class Traversal:
             elif not self._is_serialized:
                 matches.append((field.key, item, field))
             else:
-                if key not in (field.key, field.alias):
-                    self._note_form(f"the key {key!r} is declared as {field.key!r}")
                 matches.append((key, item, field))
 
         expected = (field for field in shape.fields.values() if field.is_required and not field.is_excluded)
@@ -440,13 +367,26 @@ class Traversal:
             completed |= written
         return list(completed.values()) if shape.is_array else completed
 
-    def _note_ignored_declarations(self, shape: RecordShape) -> None:
-        is_affected = any(field.has_serializer or field.is_computed for field in shape.fields.values())
-        if (is_affected or shape.has_serializer) and shape.validator is not None:
-            self._note_form(f"the serializers and computed fields of {shape.record_class.__name__} are not applied")
+    def _note_misplaced(self, shape: Shape, value: Any) -> None:
+        """Note a value of another kind than its shape. A single value is tolerated, because it reveals no field."""
+        if not _has_parts(value):
+            self.differences.misfits += 1
+            return
+        self.differences.misplaced += 1
+        self._note_form(f"a {type(value).__name__} stands for {annotationlib.type_repr(shape.annotation)}")
 
     def _note_form(self, text: str) -> None:
         self.differences.form = self.differences.form or text
+
+
+def misfit_error(reason: str) -> TypeError:
+    """Return the error for a result that must not be sent. ``reason`` must not quote a value."""
+    return TypeError(f"the result does not fit the return annotation: {reason}")
+
+
+def _is_final(shape: Shape, value: Any) -> bool:
+    """Return whether a part needs no visit. Records always get one, or each level would check all below it again."""
+    return not shape.needs_check or (not shape.has_records and shape.is_exact(value))
 
 
 def _visit_each(parts: Iterable[tuple[Shape, Any]]) -> Step:
@@ -456,25 +396,8 @@ def _visit_each(parts: Iterable[tuple[Shape, Any]]) -> Step:
     return results
 
 
-def _values_by_name(shape: RecordShape, entries: list[_Entry]) -> dict[str, Any]:
-    """Return the values of the declared fields, including the excluded ones, which a serializer may read."""
-    fields = ((_find_field(shape, entry.key, entry.source), entry.value) for entry in entries)
-    return {field.name: value for field, value in fields if field is not None}
-
-
 def _find_field(shape: RecordShape, key: Any, source: Field | None) -> Field | None:
     return (source and shape.fields.get(source.name)) or shape.fields_by_key.get(key)
-
-
-def _mask_fields(shape: RecordShape, values: dict[str, Any], written: dict[Any, Any], misses_validators: bool) -> None:
-    """Apply each ``field_serializer`` and ``exclude_if`` to ``written``, given the fields' original ``values``."""
-    for field in shape.fields.values():
-        if field.key not in written:
-            continue
-        if misfits.is_excluded(field, values.get(field.name, written[field.key])):
-            del written[field.key]
-        elif field.name in shape.serialized_fields and not misses_validators:
-            written[field.key] = misfits.serialize_field(shape, values, field.name)
 
 
 def _entries_of(value: Any) -> list[_Entry] | None:
@@ -528,17 +451,16 @@ def _consists_of_instances(shape: Shape, value: Any) -> bool:
     return shape.cls not in (dict, *ARRAY_TYPES) and shape.cls in type(value).__mro__
 
 
-def _records_in(shape: Shape) -> list[Shape]:
-    if isinstance(shape, RecordShape):
-        return [shape]
-    return [record for child in shape.children for record in _records_in(child)]
+def _has_parts(value: Any) -> bool:
+    """Return whether ``value`` is written as an object or an array."""
+    return isinstance(value, (dict, *ARRAY_TYPES)) or is_record_class(type(value)) or is_message(value)
 
 
 def _is_array(value: Any) -> bool:
     return isinstance(value, ARRAY_TYPES) or (isinstance(value, msgspec.Struct) and value.__struct_config__.array_like)
 
 
-def _describe_failure(error: Exception) -> str:
+def _describe_failure(error: ValueError) -> str:
     """Say why pydantic could not convert a value. Its own message would quote the value."""
     from pydantic import ValidationError
 
