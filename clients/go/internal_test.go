@@ -376,3 +376,10 @@ func TestViewDiscardsAnAnswerThatLacksAReply(t *testing.T) {
 		t.Fatalf("got the error %v and the cursor %q", err, f.cursor)
 	}
 }
+
+func TestTruncatedMemberListIsOnlyCounted(t *testing.T) {
+	event := initialPresence("hall", &subscribed{Count: 3, Presence: make([]memberBody, 2)})
+	if event.Kind != Counted || event.Count != 3 || event.Members != nil {
+		t.Fatalf("got %+v", event)
+	}
+}

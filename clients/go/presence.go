@@ -48,6 +48,8 @@ type PresenceKind string
 const (
 	// Listed has all members of a channel. It comes first, and again after a reconnect that starts a new session.
 	Listed PresenceKind = "listed"
+	// Counted comes instead of Listed if the channel has more members than the server lists. It has only their Count.
+	Counted PresenceKind = "counted"
 	// Joined and Left have one member. A client gets neither about itself. A pattern needs [WithPatternMembers].
 	Joined PresenceKind = "joined"
 	Left   PresenceKind = "left"
@@ -68,6 +70,8 @@ type PresenceEvent struct {
 	Kind    PresenceKind
 	Channel string
 	Members []Member
+	// Count is the number of the channel's members, in Listed and Counted.
+	Count int
 }
 
 // Presence lists the members of a channel.
@@ -157,13 +161,16 @@ func (s *Subscription) SetInfo(ctx context.Context, info any) error {
 
 // initialPresence returns the event that describes the state in the reply to a subscribe request.
 func initialPresence(name string, reply *subscribed) *PresenceEvent {
+	isChannel := !strings.HasPrefix(name, "$user.")
 	switch {
-	case !strings.HasPrefix(name, "$user."):
-		return &PresenceEvent{Listed, name, newMembers(reply.Presence...)}
+	case isChannel && reply.Count > len(reply.Presence):
+		return &PresenceEvent{Kind: Counted, Channel: name, Count: reply.Count}
+	case isChannel:
+		return &PresenceEvent{Kind: Listed, Channel: name, Members: newMembers(reply.Presence...), Count: reply.Count}
 	case reply.Online:
-		return &PresenceEvent{Occupied, name, nil}
+		return &PresenceEvent{Kind: Occupied, Channel: name}
 	default:
-		return &PresenceEvent{Vacated, name, nil}
+		return &PresenceEvent{Kind: Vacated, Channel: name}
 	}
 }
 

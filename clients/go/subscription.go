@@ -149,6 +149,7 @@ type subscribed struct {
 	Offset    uint64       `json:"offset"`
 	Epoch     string       `json:"epoch"`
 	Presence  []memberBody `json:"presence"`
+	Count     int          `json:"count"`
 	Online    bool         `json:"online"`
 
 	PatternsSince uint64 `json:"patterns_since"`
@@ -185,6 +186,7 @@ type Subscription struct {
 	renewsOffline    bool   // whether a new token has had to wait for a connection, so that the old one may have expired
 	// lastValues has the undelivered last value of each channel with a history. It is in the mailbox too.
 	lastValues map[string]*wireFrame
+	throttle   throttle
 
 	reading chan struct{} // a lock for reader
 	reader  reader
@@ -451,7 +453,8 @@ func (c *Client) eventLocked(f *wireFrame) {
 		subs = []*Subscription{named}
 	}
 	for _, s := range subs {
-		if (s.active || s.receivesEarly(f, subs)) && (f.Flags&flagRetained == 0 || s.opts.Retained) {
+		isWanted := (s.active || s.receivesEarly(f, subs)) && (f.Flags&flagRetained == 0 || s.opts.Retained)
+		if isWanted && s.isWithinRateLocked(f, len(subs) > 1) {
 			s.offerLocked(item{message: f}, len(f.Body))
 		}
 	}
@@ -527,14 +530,21 @@ func (s *Subscription) tracksPositions() bool {
 	return !s.local && s.opts.MaxRate == 0 && !strings.HasPrefix(s.name, "$group.")
 }
 
-// wants applies the subscription's filters to an event. The server does so too, but not to events from the history or
-// to those that it sends for another subscription.
-func (s *Subscription) wants(f *wireFrame) bool {
+func (s *Subscription) matchesTags(f *wireFrame) bool {
 	tags := f.Map(fieldTags)
 	for key, want := range s.opts.Tags {
 		if got, ok := tags[key]; !ok || got != want {
 			return false
 		}
+	}
+	return true
+}
+
+// wants applies the subscription's filters to an event. The server does so too, but not to events from the history or
+// to those that it sends for another subscription.
+func (s *Subscription) wants(f *wireFrame) bool {
+	if !s.matchesTags(f) {
+		return false
 	}
 	if f.Kind == kindPush || (!s.opts.SkipOwn && f.Flags&flagNoEcho == 0) {
 		return true

@@ -67,6 +67,21 @@ func TestSharedSubscription(t *testing.T) {
 	equal(t, len(seen), 20)
 }
 
+func TestOverlappingPatternDoesNotLiftMaxRate(t *testing.T) {
+	ctx, base := begin(t), unique("chat.")
+	c := connect(t, shared.stream)
+	sub := ok(c.SubscribeSync(ctx, base+".a", relay.MaxRate(2, true)))(t)
+	ok(c.SubscribeSync(ctx, base+".*"))(t)
+	for i := 1; i <= 500; i++ {
+		ok(c.Publish(ctx, base+".a", i, relay.NoAck()))(t)
+	}
+	skipped := 499
+	for text(ok(sub.Next(ctx))(t)) != "500" {
+		skipped--
+	}
+	equal(t, skipped > 0, true)
+}
+
 func TestMaxRateDeliversTheLatest(t *testing.T) {
 	ctx, channel := begin(t), unique("chat.")
 	c := connect(t, shared.stream)
