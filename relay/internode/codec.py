@@ -59,6 +59,7 @@ import msgspec
 
 from relay.errors import RelayError, RemoteProtocolError, from_wire, number_of
 from relay.wire import kinds
+from relay.wire._originals import pack_original, unpack_original
 from relay.wire.binary import decode_frame, encode_frame, join_frame
 from relay.wire.message import Message, Sender
 from relay.wire.text import stamp_json
@@ -170,6 +171,8 @@ def message_record(realm: bytes, message: Message, target: bytes = b"", number: 
     ``op`` defaults to TARGETED if there is a ``target``, and to EVENT otherwise. Raises ``BadName`` or ``BadBody`` if
     the message cannot be encoded.
     """
+    if message.fields is not None:
+        message = pack_original(message)
     sender = message.sender
     origin = bytes((len(realm),)) + realm
     if sender is None:
@@ -213,6 +216,8 @@ class OriginCache:
         realm, sender = decoded_origin
 
         message = decode_frame(frame, message_at, end)
+        if message.fields is not None:
+            unpack_original(message)
         message.sender = sender
         return number, realm, message, frame[target_at:message_at]
 

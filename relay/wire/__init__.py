@@ -18,7 +18,7 @@ loss_reasons                why a node drops a message that it has accepted
 _handler_errors             prepares a handler's error for its caller
 _masked_repr                keeps credentials out of the ``repr`` of structs
 _http_hooks                 the requests and responses of HTTP hooks
-_originals                  removes a WAMP client's original payload from a message that a hook has rewritten
+_originals                  stores, forwards and removes a WAMP client's original payload
 _server_filters             recognizes Centrifugo's filters for a subscriber, which relay refuses
 _client_claim               recognizes a subscription token that is for another session
 contracts                   interfaces of protocol adapters (dialects), encoders and filters

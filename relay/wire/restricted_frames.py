@@ -12,6 +12,7 @@ import msgspec
 
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
+from relay.wire._originals import unpack_original
 from relay.wire.audience import Audience
 from relay.wire.binary import decode_frame
 from relay.wire.message import Message
@@ -37,11 +38,17 @@ def is_restricted(stored: bytes) -> bool:
 def decode_stored_event(stored: bytes) -> Message:
     """Decode a result of ``restrict_frame``. Raises ``RemoteProtocolError``."""
     if not is_restricted(stored):
-        return decode_frame(stored)
+        return _decode_event(stored)
     try:
         audience, frame = _decode_contents(stored.removeprefix(_MARKER))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise RemoteProtocolError(f"its receivers cannot be read: {error}") from None
-    event = decode_frame(frame)
+    event = _decode_event(frame)
     event.fields = {**(event.fields or {}), kinds.AUDIENCE: audience}
+    return event
+
+
+def _decode_event(frame: bytes) -> Message:
+    event = decode_frame(frame)
+    unpack_original(event)
     return event

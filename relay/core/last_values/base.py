@@ -13,6 +13,7 @@ from relay import errors
 from relay.core.last_values.completeness import Completeness
 from relay.interfaces.records import LastValue
 from relay.wire import kinds
+from relay.wire._originals import pack_original
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 from relay.wire.restricted_frames import decode_stored_event, restrict_frame
@@ -157,7 +158,7 @@ class BaseLastValues(ABC):
         if event.get(kinds.FILTERS) is not None:
             self._hub.undo_filters(event)
         event.fields = {**(event.fields or {}), kinds.KEPT: True}
-        frame = restrict_frame(encode_frame(event), event.get(kinds.AUDIENCE)) if event.body else b""
+        frame = _stored_frame_of(event) if event.body else b""
         ttl_ms = min(event.get(kinds.TTL_MS, 0), TTL_MS_MAX)
         return LastValue(realm, event.name, frame, now_ms, now_ms + ttl_ms if ttl_ms else 0)
 
@@ -177,12 +178,16 @@ class BaseLastValues(ABC):
         return msgspec.structs.replace(event, flags=event.flags | kinds.RETAINED, fields=fields)
 
 
+def _stored_frame_of(event: Message) -> bytes:
+    return restrict_frame(encode_frame(pack_original(event)), event.get(kinds.AUDIENCE))
+
+
 def record_of(entry: LastValueEntry) -> LastValue:
     """Convert an entry to a store record, which is a deletion if the entry has no storable value."""
     event = entry.event
     if event is None:
         return LastValue(entry.realm, entry.name, b"", entry.at_ms)
-    frame = restrict_frame(encode_frame(event), event.get(kinds.AUDIENCE))
+    frame = _stored_frame_of(event)
     offset = event.get(kinds.OFFSET, 0)
     return LastValue(entry.realm, entry.name, frame, entry.at_ms, entry.expires_ms, offset, event.get(kinds.EPOCH, ""))
 

@@ -3,8 +3,8 @@
 The body of a WAMP message is always JSON, which every protocol can deliver. Some MessagePack and CBOR values do not
 survive the conversion to JSON. In that case, the args and kwargs as the client sent them (the *original*) are attached
 to the message as the metadata ``wamp.msgpack`` or ``wamp.cbor``. Metadata also reaches other nodes and is stored in
-histories. An original that is too large for metadata is put in an internal field instead, and is available only on this
-node.
+histories. An original that is too large for metadata is put in an internal field instead, which
+``relay.wire._originals`` carries to both.
 
 An original fits if its size as base64, plus 512 bytes, is within ``limits.metadata_bytes_max``.
 """
