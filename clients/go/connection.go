@@ -47,6 +47,7 @@ type failure struct {
 	err      error
 	final    bool          // whether the client must not reconnect
 	retry    bool          // whether to try the same server again, with a new token
+	renew    bool          // whether to try the same server again after the delay, with a later token
 	redirect string        // the URL that the server wants the client to try next
 	delay    time.Duration // how long the server wants the client to wait
 }
@@ -129,6 +130,7 @@ func (c *Client) follow(url string) bool {
 // connect tries the servers in turn until one accepts the client, backing off after each round.
 func (c *Client) connect(ctx context.Context, rounds int, oneRound bool) (*connection, error) {
 	var errs []error // the failures of the most recent round
+	renewUntil := time.Now().Add(c.opts.connectTimeout)
 	for ctx.Err() == nil {
 		errs = nil
 		for tried, extra := 0, 0; tried < len(c.pool.servers) && ctx.Err() == nil; {
@@ -137,8 +139,12 @@ func (c *Client) connect(ctx context.Context, rounds int, oneRound bool) (*conne
 			if conn != nil {
 				return conn, nil
 			}
-			if failed.final {
+			if failed.final || (failed.renew && oneRound && time.Now().After(renewUntil)) {
 				return nil, failed.err
+			}
+			if failed.renew {
+				sleep(ctx, max(failed.delay, retryDelay))
+				continue
 			}
 			errs = append(errs, fmt.Errorf("%s: %w", server, failed.err))
 			if extra < maxRedirects && (failed.retry || c.follow(failed.redirect)) {
@@ -258,6 +264,14 @@ func (c *Client) goodbyeLocked(f *wireFrame) failure {
 		bye.Text += "; this client needs a node of relay 2"
 	}
 	err := wrap(code, &CloseError{bye.Name, bye.Text})
+	if code == ErrUnauthenticated && bye.Reconnect {
+		// The user was revoked a moment ago. A later token can work, but this one never will.
+		if c.opts.tokenSource != nil {
+			c.credentials.token, c.session.secret = "", ""
+			return failure{err: err, renew: true, delay: fromMillis(bye.ReconnectAfterMS)}
+		}
+		bye.Reconnect = false
+	}
 	err.Temporary = bye.Reconnect
 	if (code == ErrExpired || code == ErrUnauthenticated) && c.discardTokenLocked() {
 		c.session.secret = ""

@@ -6,7 +6,8 @@ A request is identified by one of the following:
   and cannot be guessed, so a fast hash is safe. A slow password hash would add to the cost of every request.
 - A temporary key, which a browser stores instead of the real key. It has its own expiry time, and it also becomes
   invalid as soon as the original key or token is no longer valid. It ends with the number of the node that issued it,
-  which verifies it for the other nodes unless they have a copy (see ``shared_logins``).
+  which verifies it for the other nodes unless they have a copy (see ``shared_logins``). Its login has an ID, which
+  derived keys and tickets inherit. Signing out revokes that ID like a token's.
 - A JSON Web Token, which is verified in the same way as a client's token. The ``role_claim`` setting of ``auth.jwt``
   names the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
@@ -64,6 +65,7 @@ from relay.wire.trace_context import fields_of_headers
 PREFIX: Final = "relay_"
 """The prefix of every key, so that secret scanners can recognize leaked keys."""
 KEY_BYTES: Final = 32
+LOGIN_ID_BYTES: Final = 12
 WRONG_KEY_DELAY_S: Final = 1.0
 WRONG_KEYS_MAX: Final = 100
 """The maximum number of 401 responses delayed at one time. Further invalid keys get an immediate 429."""
@@ -79,6 +81,8 @@ _TICKET_PATTERN: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
 _ISSUER_PATTERN: Final = re.compile(rf"{PREFIX}[\w-]{{43}}-([0-9a-f]{{1,16}})".encode())
 SOURCE: Final = "api"
 """The prefix of ``Identity.source`` for sessions that were opened with an API key or certificate."""
+LOGIN_ID_PREFIX: Final = "api-login."
+SIGNED_OUT: Final = "the login has been signed out"
 KEY_REVOKED: Final = "the API key was changed or removed (api.keys)"
 STREAM_CHECK_S: Final = 1.0
 """How often the credentials of an idle stream are checked."""
@@ -118,7 +122,9 @@ class TemporaryKey:
         # The start-up link has no credential from which the other node could derive its permissions.
         if not (caller.source or caller.token):
             return None
-        return KeyHolder(caller.name, caller.source, caller.expires_at, caller.realm, self.sealed_token)
+        return KeyHolder(
+            caller.name, caller.source, caller.expires_at, caller.realm, self.sealed_token, caller.login_id
+        )
 
 
 def reject_token(token: str, realm: str) -> Identity:
@@ -136,6 +142,8 @@ class ApiKeyAuthenticator:
             the realm for a token that names none.
         wall: Returns the Unix time in seconds.
         peer_requests: Reaches the other nodes, if there are any.
+        is_revoked: Returns whether a login's ID has been revoked.
+        await_revocations: Returns something to wait for if this process has just started, and may lack revocations.
     """
 
     def __init__(
@@ -147,7 +155,11 @@ class ApiKeyAuthenticator:
         identify: IdentifyToken = reject_token,
         wall: Callable[[], float] = time.time,
         peer_requests: PeerRequests | None = None,
+        is_revoked: Callable[[str], bool] = lambda login_id: False,
+        await_revocations: Callable[[], Awaitable[None] | None] = lambda: None,
     ) -> None:
+        self._is_revoked = is_revoked
+        self._await_revocations = await_revocations
         self._peer_requests = peer_requests
         self._wall = wall
         self._verify_token = identify
@@ -206,7 +218,8 @@ class ApiKeyAuthenticator:
         if caller.expires_at is not None:
             lifetime_s = max(0.0, min(lifetime_s, caller.expires_at - now))
         if not once:  # a ticket's lifetime limits only when it can be used, not the stream that it opens
-            caller = attrs.evolve(caller, expires_at=now + lifetime_s)
+            login_id = caller.login_id or LOGIN_ID_PREFIX + secrets.token_urlsafe(LOGIN_ID_BYTES)
+            caller = attrs.evolve(caller, expires_at=now + lifetime_s, login_id=login_id)
 
         expiry_timer = self._wheel.call_later(lifetime_s, lambda: self._issued.pop(key_hash))
         sealed_token = seal_token(caller.token, key.encode()) if caller.token else b""
@@ -237,13 +250,13 @@ class ApiKeyAuthenticator:
     def login(self, caller: Caller, request: Request) -> str:
         """Return an expiring key for ``caller`` to store.
 
-        If the caller authenticated with a temporary key or a token, return that same credential, so that logging in
-        again cannot extend its lifetime. For a site's login, return "", because a key would outlast its logout.
+        If the caller authenticated with a temporary key, return that same key, so that logging in again cannot extend
+        its lifetime. For a site's login, return "", because a key would outlast its logout.
         """
         if request.client.site_login is not None:
             return ""
         _, credential = _split_authorization(request.get(b"authorization") or b"")
-        is_temporary = _hash_of_bytes(credential) in self._issued or credential.count(b".") == TOKEN_DOTS
+        is_temporary = _hash_of_bytes(credential) in self._issued
         return credential.decode("latin-1") if is_temporary else self.issue_key(caller)
 
     def _identify_by_temporary_key(
@@ -282,6 +295,9 @@ class ApiKeyAuthenticator:
     ) -> Caller:
         try:
             original = await response
+            pending = None if original is None else self._await_revocations()
+            if pending is not None:
+                await pending
         except RelayError as error:
             reason = f"the other nodes cannot verify the key: {error}; try again"
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason) from None
@@ -307,13 +323,22 @@ class ApiKeyAuthenticator:
 
     def _refresh_caller(self, original: Caller, address: str, client: bool) -> Caller | Awaitable[Caller] | None:
         """Identify a caller again by its original credential."""
+        if self._is_signed_out(original):
+            return self._refuse(address, SIGNED_OUT)
         if original.token:
-            return self._identify_by_token(original.token, original.realm, address, client, original.expires_at)
+            return self._refresh_token_holder(original, address, client)
 
         current = self._callers_by_source.get(original.source) if original.source else original
         if current is None:
             return None
-        return attrs.evolve(current, address=address, expires_at=original.expires_at)
+        return attrs.evolve(current, address=address, expires_at=original.expires_at, login_id=original.login_id)
+
+    async def _refresh_token_holder(self, original: Caller, address: str, client: bool) -> Caller:
+        current = await self._identify_by_token(original.token, original.realm, address, client, original.expires_at)
+        return attrs.evolve(current, login_id=original.login_id)
+
+    def _is_signed_out(self, caller: Caller) -> bool:
+        return bool(caller.login_id) and self._is_revoked(caller.login_id)
 
     def review(self, identity: Identity) -> Identity:
         """Check an identity that ``session_identity`` created.
@@ -368,6 +393,8 @@ class ApiKeyAuthenticator:
 
     async def _revalidate(self, caller: Caller) -> None:
         """Raise ``RelayError`` unless the caller's credentials still give it the same access."""
+        if self._is_signed_out(caller):
+            raise Unauthenticated(SIGNED_OUT)
         if caller.token:
             verified = await verify_bearer_token(self._verify_token, caller.token, caller.realm)
             identity = verified.identity_for(Purpose.HTTP_API)
@@ -622,7 +649,7 @@ def stream_identity(caller: Caller, permit: Permit) -> Identity:
 def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
     """Build the identity for a session that an API caller opens.
 
-    The session ends when the caller's key is changed or removed, or when its login expires.
+    The session ends when the caller's key is changed or removed, or when its login expires or is signed out.
     """
     return Identity(
         user,
@@ -630,6 +657,7 @@ def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
         backend_permissions(permit, user),
         METHOD,
         expires_at=caller.expires_at,
+        token_id=caller.login_id,
         source=source_of(caller) if caller.source else "",
         authrole=caller.authrole,
     )

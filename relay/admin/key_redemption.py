@@ -36,6 +36,7 @@ class KeyHolder(msgspec.Struct, frozen=True):
     expires_at: float | None
     realm: str = "default"
     sealed_token: bytes = b""
+    login_id: str = ""
 
     def __repr__(self) -> str:
         return masked_repr(self, "sealed_token")
@@ -78,4 +79,11 @@ def original_caller(holder: KeyHolder | None, key: bytes) -> Caller | None:
     token = _unseal_token(holder.sealed_token, key) if holder.sealed_token else ""
     if not (token or holder.source):  # Such a caller would have all permissions, like the start-up link.
         return None
-    return Caller(name=holder.name, source=holder.source, token=token, expires_at=holder.expires_at, realm=holder.realm)
+    return Caller(
+        name=holder.name,
+        source=holder.source,
+        token=token,
+        expires_at=holder.expires_at,
+        realm=holder.realm,
+        login_id=holder.login_id,
+    )

@@ -50,7 +50,10 @@ def status(wait_s: float, **options: Any) -> None:
     help="Time until members that use this token must leave, such as 12h or 30d.",
 )
 def token(file: str, lifetime_s: float) -> None:
-    """Print a join token, which lets a node join as a non-voting member without knowing the cluster's secret."""
+    """Print a join token, which lets a node join as a non-voting member without knowing the cluster's secret.
+
+    Its part of eight characters is its ID, with which `relay token revoke ID` revokes it.
+    """
     from relay.cluster.membership.join_tokens import ID_BYTES, make_token
     from relay.config.loader.load import load
 

@@ -8,6 +8,7 @@ import click
 
 from relay.cli.client import connection
 from relay.cli.confirmation import require_confirmation
+from relay.cli.restore_notes import keep_tokens_option
 
 
 @click.command()
@@ -46,7 +47,8 @@ def verify(file: str, as_json: bool) -> None:
 @click.argument("file", metavar="BACKUP", type=click.Path(exists=True, dir_okay=False))
 @click.argument("data", metavar="DATA", type=click.Path(file_okay=False))
 @click.option("--json", "as_json", is_flag=True, help="Print JSON objects.")
-def restore(file: str, data: str, as_json: bool) -> None:
+@keep_tokens_option
+def restore(file: str, data: str, as_json: bool, keep_tokens: bool) -> None:
     """Restore BACKUP into a new cluster of any size.
 
     Run this on one voting node, before that node starts for the first time. DATA is its empty data directory. Then
@@ -55,7 +57,7 @@ def restore(file: str, data: str, as_json: bool) -> None:
     """
     from relay.cli.cluster_backup_run import run_restore
 
-    run_restore(file, data, as_json)
+    run_restore(file, data, as_json, keep_tokens)
 
 
 @click.command()

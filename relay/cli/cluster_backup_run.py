@@ -12,7 +12,7 @@ import msgspec
 
 from relay.cli.client_run import Options, run_command
 from relay.cli.progress import ProgressBar
-from relay.cli.restore_notes import warn_of_lost_revocations
+from relay.cli.restore_notes import report_lost_revocations
 from relay.cli.terminal import echo, echo_json
 from relay.client.aio import Client
 from relay.client.files.transfer import Progress
@@ -96,15 +96,15 @@ def run_verify(path: str, as_json: bool) -> None:
         output.result(_describe(path, origin, contents), contents, file=path)
 
 
-def run_restore(path: str, data: str, as_json: bool) -> None:
+def run_restore(path: str, data: str, as_json: bool, keep_tokens: bool) -> None:
     """Run ``relay cluster restore``."""
     from relay.node.cluster.recovery import stage_backup  # Lazy: it imports the server.
 
     with _Output(as_json) as output:
-        origin, contents = stage_backup(path, data, output.progress)
+        origin, contents = stage_backup(path, data, output.progress, keep_tokens)
         advice = "start this node and the others, which need empty data directories; the cluster then imports it"
         output.result(f"{_describe(path, origin, contents)}\ncopied to {data}: {advice}", contents, file=path)
-    warn_of_lost_revocations()
+    report_lost_revocations(keep_tokens)
 
 
 def run_recover(data: str, as_json: bool) -> None:

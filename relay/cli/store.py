@@ -13,7 +13,7 @@ from typing import Any, Final
 import attrs
 import click
 
-from relay.cli.restore_notes import warn_of_lost_revocations
+from relay.cli.restore_notes import keep_tokens_option, report_lost_revocations
 from relay.cli.terminal import echo, echo_json
 from relay.config.store import Store
 from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
@@ -22,6 +22,7 @@ from relay.node.data_layout import CLUSTER_DIRECTORY, has_replicated_data, slots
 from relay.store.sqlite.errors import is_busy, is_interrupted
 from relay.store.sqlite.file import LOCK_SUFFIX
 from relay.store.sqlite.tools.backup import backup as backup_file
+from relay.store.sqlite.tools.backup import has_later_revocations
 from relay.store.sqlite.tools.backup import restore as restore_file
 from relay.store.sqlite.tools.check import LOG_BYTES_MAX, CheckReport, check_file, open_store
 from relay.store.sqlite.tools.dump import messages, publications
@@ -134,7 +135,8 @@ def backup(file: tuple[str, ...], target: str, config: str | None, log_bytes_max
 @click.argument("file", metavar="[FILE]", nargs=-1, type=click.Path())
 @_config_option
 @click.option("--force", is_flag=True, help="Restore the copy even if it is damaged or incomplete.")
-def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool) -> int:
+@keep_tokens_option
+def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool, keep_tokens: bool) -> int:
     """Replace the store in FILE with BACKUP. The node must be stopped, and the old store is kept under another name.
 
     Every channel's history starts a new epoch. This tells clients that their copy of the history is incomplete, so they
@@ -147,8 +149,11 @@ def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool) -
         data = path
         path = os.path.join(path, Store().file)
 
+    revocations = Path(data, REVOCATIONS_FILE)
+    are_revocations_lost = not has_later_revocations(copy, path, revocations)
+    revokes_tokens = are_revocations_lost and not keep_tokens
     try:
-        saved_as, report = restore_file(copy, path, Path(data, REVOCATIONS_FILE), even_if_damaged=force)
+        saved_as, report = restore_file(copy, path, revocations, even_if_damaged=force, revokes_tokens=revokes_tokens)
     except sqlite3.Error as error:
         _raise_unless_damage(copy, error)
         echo(f"{copy}: {error}", err=True)
@@ -157,7 +162,8 @@ def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool) -
     echo(f"{path}: restored: {_describe_contents(report)}")
     if saved_as:
         echo(f"the previous store is {saved_as} now: remove it when you do not need it")
-    warn_of_lost_revocations()
+    if are_revocations_lost:
+        report_lost_revocations(keep_tokens)
     return 0
 
 

@@ -112,8 +112,19 @@ class AdminService(NodeService):
 
         # Each of these objects registers its operations with the dispatcher.
         MessageOperations(dispatcher, hub, core.router, requester)
+        auth = node[AuthService]
+        problems = node[HealthService].current_problems
+        revocations = RevocationOperations(
+            dispatcher, hub, core.sessions, auth.revocation_sync, auth.token_lifetime_s, problems
+        )
         channels = ChannelOperations(
-            dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs
+            dispatcher,
+            hub,
+            core.router,
+            core.sessions.memberships,
+            requester,
+            node.history_catalogs,
+            revocations.remove_from_channel,
         )
         queues = QueueOperations(dispatcher, hub, core.router.queues, requester)
         JobOperations(dispatcher, core.router.queues, requester)
@@ -123,10 +134,7 @@ class AdminService(NodeService):
         is_read_only = partial(_is_read_only_document, node.config.config_sources)
         DocumentOperations(dispatcher, core.router, requester, node.open_keys, is_read_only)
         self._samplers = channels.activity, queues.activity, OverdueScanner(core.router.queues.registry)
-        auth = node[AuthService]
         SessionOperations(dispatcher, hub, core.sessions, auth.cookies)
-        problems = node[HealthService].current_problems
-        RevocationOperations(dispatcher, hub, core.sessions, auth.revocation_sync, auth.token_lifetime_s, problems)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
         ProcedureOperations(dispatcher, hub, core.application.plugin_by_procedure)
         view = ApplicationView(node)
@@ -183,6 +191,8 @@ class AdminService(NodeService):
             auth.identify_token,
             hub.unix_time,
             node.collaborators().peer_requests,
+            auth.revocations.is_token_revoked,
+            auth.catch_up.check_login,
         )
         core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)

@@ -25,8 +25,9 @@ from relay.core.auth.chain import (
 from relay.core.auth.cookies import CookieLogins
 from relay.core.auth.dynamic import ProcedureCaller, has_authorizer, install_authorizer
 from relay.core.auth.password_pool import PasswordCheckPool
+from relay.core.auth.revocation_catch_up import RevocationCatchUp
 from relay.core.auth.revocation_sync import RevocationSync
-from relay.core.auth.revocations import Revocations, may_be_revoked
+from relay.core.auth.revocations import Revocations, longest_leeway_s, may_be_revoked
 from relay.core.identity import Identity
 from relay.errors import ConfigError, Unauthenticated
 from relay.interfaces import IPeer
@@ -52,8 +53,8 @@ class AuthService(NodeService):
     It uses the API keys, the configured authenticators, the authenticators of plugins, and the Redis user directory.
 
     Attributes:
-        await_revocations: Is set where the revocations can be out of date. It returns None if they are current, and
-            otherwise something to wait for. Both ways can raise ``Unavailable``.
+        await_revocations: Returns None if the revocations are current, and otherwise something to wait for. Both ways
+            can raise ``Unavailable``. The Redis store replaces it, because it can fall behind at any time.
         cookies: The logins that WAMP clients can repeat with a cookie.
     """
 
@@ -68,11 +69,17 @@ class AuthService(NodeService):
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
         core = node[CoreService]
         self.revocations = Revocations(
-            Path(config.data), core.hub.unix_time, in_thread, node.owns_data, core.is_time_trusted, core.hub.clock_skew
+            Path(config.data),
+            core.hub.unix_time,
+            in_thread,
+            node.owns_data,
+            core.is_time_trusted,
+            core.hub.clock_skew,
+            lambda: longest_leeway_s(core.hub.config.auth),
         )
         self.revocation_sync = RevocationSync(core.hub, core.sessions, self.revocations)
-
-        self.await_revocations: Callable[[], Awaitable[None] | None] | None = None
+        self.catch_up = RevocationCatchUp(core.hub)
+        self.await_revocations: Callable[[], Awaitable[None] | None] = self.catch_up.check_login
 
         self.api_keys = ApiKeySessions(config.api)
         self._redis_users = redis_user_directory(node)
@@ -103,8 +110,6 @@ class AuthService(NodeService):
             identity = _explain_refused_key(identity, peer.listener)
         if self._redis_users is not None:
             identity = self._redis_users.admit(identity)
-        if self.await_revocations is None:
-            return identity
         if not isinstance(identity, Identity):
             return self._confirm(identity, peer)
         pending = self._await_revocations_of(identity, peer)
@@ -119,7 +124,7 @@ class AuthService(NodeService):
 
     def _await_revocations_of(self, identity: Identity, peer: IPeer | None) -> Awaitable[None] | None:
         """Call ``await_revocations``, unless no revocation that this process has missed could refuse ``identity``."""
-        if self.await_revocations is None or not may_be_revoked(identity):
+        if not may_be_revoked(identity):
             return None
         if peer is not None and self.cookies.is_new_login(identity, peer):
             return None
@@ -157,15 +162,19 @@ class AuthService(NodeService):
         if requests is not None:
             self.revocation_sync.serve(requests)
             self.cookies.serve(requests)
+            if self.await_revocations == self.catch_up.check_login:
+                self.catch_up.hold_logins()
 
     def stopService(self) -> None:
         """Cancel pending authentication requests and stop the thread pool."""
         super().stopService()
+        self.catch_up.stop()
         self._chain.stop()
         self._threads.stop()
 
     def tick(self, now_s: float) -> None:
         """Maintain the lists of revocations and cookies."""
+        self.catch_up.start()
         self.revocation_sync.poll(now_s)
         self.cookies.remove_expired(now_s)
         self._backlog_since_s = min(self._backlog_since_s, now_s) if self._passwords.has_backlog else math.inf

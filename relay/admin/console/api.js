@@ -76,7 +76,7 @@ export async function ask(name, request) {
     return parse(await (await post(name, request, login?.key ?? "")).text());
   } catch (error) {
     if (error instanceof Problem && error.status === 401) {
-      signOut();
+      forgetLogin();
       authEvents.dispatchEvent(new Event("out"));
     }
     throw error;
@@ -156,8 +156,36 @@ export async function signIn(key) {
   if (!SITE_LOGIN) localStorage.setItem(STORAGE_KEY, JSON.stringify(found));
 }
 
-/** Delete the stored key. */
-export function signOut() {
+/** Forget this tab's key, and delete it from the storage unless another tab has stored a newer one. */
+function forgetLogin() {
+  const key = login?.key;
   login = undefined;
-  if (!SITE_LOGIN) localStorage.removeItem(STORAGE_KEY);
+  if (key && localStorage.getItem(STORAGE_KEY)?.includes(key)) localStorage.removeItem(STORAGE_KEY);
 }
+
+/**
+ * Forget the key, and end its login on all nodes.
+ * @returns {Promise<string>} a warning for the user if the login may still work somewhere, or else ""
+ */
+export async function signOut() {
+  const key = login?.key ?? "";
+  login = undefined;
+  localStorage.removeItem(STORAGE_KEY);
+  try {
+    /** @type {{missing: {node: string}[]}} */
+    const { missing } = await (await post("logout", {}, key)).json();
+    const nodes = missing.map(({ node }) => `node ${node}`).join(", ");
+    return nodes && withNodeNames(`You are signed out, but the sign-in may still work on ${nodes}, which did not answer.`);
+  } catch (error) {
+    const { message, status } = /** @type {Problem} */ (error);
+    if (status === 401) return ""; // The login has already ended.
+    return `This browser has forgotten the sign-in, but it may work until it expires. ${message}`;
+  }
+}
+
+// Another tab has signed out. This one may have a login of its own, which has to end too.
+window.addEventListener("storage", (event) => {
+  if (event.key !== STORAGE_KEY || event.newValue !== null || !login?.key) return;
+  void signOut();
+  authEvents.dispatchEvent(new Event("out"));
+});

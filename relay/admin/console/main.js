@@ -169,9 +169,9 @@ function enter() {
           svg("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: ICONS[name] })), each))))),
       h("div", { class: "me" }, h("span", { class: "who", title: who() }, h("small", {}, "Signed in as "), h("bdi", {}, who())), themes(),
         h("button", { type: "button", id: "help", click: help }, "Help"),
-        h("button", { type: "button", id: "sign-out", hidden: SITE_LOGIN, click: () => {
-          signOut();
-          ask();
+        h("button", { type: "button", id: "sign-out", hidden: SITE_LOGIN, click: async () => {
+          leave();
+          ask(await signOut());
         } }, "Sign out")),
     ),
     h("main", { class: "page", id: "main", tabindex: -1 }),
@@ -286,7 +286,7 @@ document.addEventListener("keydown", (event) => {
 window.addEventListener("hashchange", () => (/^#relay_/.test(location.hash) ? void start() : go()));
 authEvents.addEventListener("out", () => {
   if (SITE_LOGIN) showSiteProblem("The site has signed you out.");
-  else ask("You were signed out because your sign-in expired or the node restarted.");
+  else ask("You were signed out in another tab, or because your sign-in expired or the node restarted.");
 });
 applyTheme();
 await start();

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -48,12 +49,15 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.interfaces.storage import IHistoryCatalog
 
+RevokeTokens = Callable[[Remove, Caller, Callable[[], int]], Awaitable[Removed]]
+
 
 class ChannelOperations:
     """Handles the ``channel.*`` operations.
 
     Args:
         catalogs: Returns the history stores of this process.
+        revoke_tokens: Is ``RevocationOperations.remove_from_channel``, where there are revocations.
     """
 
     def __init__(
@@ -64,7 +68,9 @@ class ChannelOperations:
         memberships: Memberships,
         requester: RouterRequester,
         catalogs: Callable[[], Iterable[IHistoryCatalog]] = tuple,
+        revoke_tokens: RevokeTokens | None = None,
     ) -> None:
+        self._revoke_tokens = revoke_tokens
         self.activity = ChannelActivity(hub)
         self._stored = StoredChannels(hub.clock, catalogs)
         self._retained = RetainedValues(hub, router.last_values)
@@ -236,9 +242,16 @@ class ChannelOperations:
         await self._memberships.change(realm, request.user, request.channel, None)
         return MembershipChanged(changed=changed)
 
-    def _remove(self, request: Remove, caller: Caller) -> Removed:
-        """Unsubscribe a user's sessions and notify their clients."""
+    async def _remove(self, request: Remove, caller: Caller) -> Removed:
+        """Unsubscribe a user's sessions, and keep them from returning with their subscription tokens."""
         require(caller.name_permissions, "subscribe", "channel", request.channel)
+        unsubscribe = partial(self._unsubscribe_sessions, request, caller)
+        if request.session or request.keep_tokens or self._revoke_tokens is None:
+            return Removed(sessions=unsubscribe())
+        return await self._revoke_tokens(request, caller, unsubscribe)
+
+    def _unsubscribe_sessions(self, request: Remove, caller: Caller) -> int:
+        """Unsubscribe a user's sessions and notify their clients. Return the number of sessions."""
         realm = self._hub.realms.get(caller.realm or "default")
         sessions = [] if realm is None else list(realm.users.get(request.user, ()))
 
@@ -247,4 +260,4 @@ class ChannelOperations:
         for session in sessions:
             if request.session in ("", session.id):
                 removed += self._router.channels.revoke(session, request.channel, reason)
-        return Removed(sessions=removed)
+        return removed

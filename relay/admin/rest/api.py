@@ -5,6 +5,7 @@
     POST /api/v1/publish/CHANNEL     short forms: the body is the message itself, and other fields go in the query
     POST /api/v1/call/PROCEDURE
     POST /api/v1/login               exchanges an API key for a temporary key that a browser can store
+    POST /api/v1/logout              ends the login of a temporary key, with all that was derived from it
     POST /api/v1/ticket              issues a single-use key (``?ticket=``) for clients that cannot send headers
     GET  /api/v1/openapi.json        the OpenAPI document
     GET  /api/v1/application/openapi.json    the document from ``application.openapi``, without the reply around it
@@ -15,6 +16,7 @@ the body is treated as JSON if it parses and as text otherwise, so that ``curl -
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from functools import cache, partial
@@ -25,7 +27,7 @@ import attrs
 import msgspec
 
 from relay import errors
-from relay.admin.auth import TICKET, ApiKeyAuthenticator, with_trace_context
+from relay.admin.auth import PERMISSIONS, TICKET, ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import floats_to_ints
 from relay.admin.rest import problems
@@ -34,6 +36,8 @@ from relay.admin.schema.application import DESCRIBE_APPLICATION, DescribeApplica
 from relay.admin.schema.base import Operation, Reply
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.messages import CALL, PUBLISH
+from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken
+from relay.core.auth.revocation_entries import ALL_REALMS
 from relay.http.message import JSON, NO_STORE, Handler, HttpError, Response, RouteLimits
 from relay.http.query import known_parameters
 from relay.http.request import Request
@@ -53,6 +57,8 @@ Each operation's name maps to the request field whose value is the last part of 
 PARAMETERS_MAX: Final = 100
 TICKET_S: Final = 30.0
 """The lifetime of a ticket (a single-use key), which is long enough to open a connection."""
+CLOCK_MARGIN_S: Final = 60
+"""How long after its expiry a login stays revoked, for the nodes whose clocks differ."""
 BODY_TIMEOUT_S: Final = 60.0
 """The time limit for receiving a request: enough for 2 MiB over a slow connection."""
 
@@ -105,6 +111,7 @@ class RestApi:
 
         routes.append(self._route("GET", "application/openapi.json", self._handle_description))
         routes.append(self._route("POST", "login", self._handle_login))
+        routes.append(self._route("POST", "logout", self._handle_logout))
         routes.append(self._route("POST", "ticket", self._handle_ticket))
         routes.append(self._route("", "*", self._handle_unknown))
         return routes
@@ -200,6 +207,22 @@ class RestApi:
         caller = result if isinstance(result, Caller) else await result
         answer = {"key": self.keys.login(caller, request), "who": caller.name, "may": sorted(caller.permissions)}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
+
+    async def _handle_logout(self, request: Request) -> Response:
+        """Revoke the caller's login on all nodes, and report those that may not know yet."""
+        result = self.keys.identify_caller(request)
+        caller = result if isinstance(result, Caller) else await result
+        if not caller.login_id or caller.expires_at is None:
+            raise HttpError(400, "only a temporary key from POST /api/v1/login can be signed out")
+
+        revocation = RevokeToken(token=caller.login_id, expires_at=math.ceil(caller.expires_at) + CLOCK_MARGIN_S)
+        # Every role may end its own login. No realm is named, because a reload can move the key to another.
+        revoker = attrs.evolve(caller, realm=ALL_REALMS, permissions=PERMISSIONS["operate"])
+        try:
+            reply = await self._dispatcher.execute(REVOKE_TOKEN, revocation, revoker)
+        except errors.RelayError as error:
+            return problems.from_error(error)
+        return Response(msgspec.json.encode({"missing": reply.missing}) + b"\n", headers=[JSON, NO_STORE])
 
     async def _handle_ticket(self, request: Request) -> Response:
         """Issue a short-lived, single-use key, because a browser's EventSource cannot send headers.

@@ -53,7 +53,13 @@ _CONFLICTING_TARGETS: Final[Schema] = {
 RULES: Final[dict[str, Schema]] = {
     "session.end": _SELECTS_SESSIONS,
     "session.refresh": _SELECTS_SESSIONS,
-    "token.revoke": {"oneOf": [_requires("token"), _requires("user")]},
+    "token.revoke": {
+        "oneOf": [
+            _requires("token"),
+            _requires("user"),
+            {"required": ["everybody"], "properties": {"everybody": {"const": True}}},
+        ]
+    },
     "push": {
         "allOf": [
             {"if": _min_level_schema(2), "then": _requires("idempotency_key")},

@@ -206,7 +206,8 @@ class Subscribe(Member, frozen=True, kw_only=True):
 class Remove(Member, frozen=True, kw_only=True):
     """Request to end a user's subscriptions, whether the client or the server created them."""
 
-    session: Annotated[str, field(3, "only the session with this id")] = ""
+    session: Annotated[str, field(3, "only the session with this id; no token is revoked then")] = ""
+    keep_tokens: Annotated[bool, field(4, "let the user return with an earlier subscription token")] = False
 
 
 class Removed(FromNodes, frozen=True, kw_only=True):
@@ -282,7 +283,7 @@ UNSUBSCRIBE: Final = Operation(
 )
 REMOVE: Final = Operation(
     name="channel.remove",
-    about="Unsubscribe a user's sessions from a channel; they may subscribe again.",
+    about="Unsubscribe a user's sessions from a channel, and revoke the user's subscription tokens for it.",
     request=Remove,
     reply=Removed,
     permission="operate",

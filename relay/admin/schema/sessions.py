@@ -220,7 +220,7 @@ REFRESH_SESSIONS: Final = Operation(
 
 
 class RevokeToken(Request, frozen=True, kw_only=True):
-    """Request to revoke tokens and close their sessions. Set either `token` or `user`."""
+    """Request to revoke tokens and close their sessions. Set one of `token`, `user` and `everybody`."""
 
     token: Annotated[str, field(1, "the token's id (its claim jti)", max_length=TEXT_LETTERS_MAX)] = ""
     user: Annotated[str, field(2, "all tokens issued to this user so far")] = ""
@@ -237,7 +237,7 @@ class RevokeToken(Request, frozen=True, kw_only=True):
         int,
         field(
             4,
-            "for a logout of `user`: the issuer's Unix time in µs; 0: tokens of the last `leeway_s` stay valid",
+            "for a logout of `user`: the issuer's Unix time in µs; 0: the node's time",
             ge=0,
             le=WHOLE_MAX,
         ),
@@ -245,6 +245,7 @@ class RevokeToken(Request, frozen=True, kw_only=True):
     realm: Annotated[
         str, field(5, "only in this realm; empty: in every realm that the caller may use", max_length=TEXT_LETTERS_MAX)
     ] = ""
+    everybody: Annotated[bool, field(6, "all tokens issued so far, as after a restore of Redis")] = False
 
     def redacted(self) -> RevokeToken:
         """Mask a whole token that was given in place of its ID."""

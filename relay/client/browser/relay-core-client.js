@@ -855,7 +855,9 @@ export class Client extends EventTarget {
     if (this.state === "connecting") this._refusal = bye.text || bye.name || `reason ${bye.reason}`;
     this.dispatchEvent(new CustomEvent("goodbye", { detail: bye }));
     const renews = this._hasOtherToken(bye.reason);
-    if (!bye.reconnect && !renews) {
+    // Just after a user's revocation, the node invites a later token, which only a token function can provide.
+    const mayReturn = bye.reconnect && (bye.reason !== UNAUTHORIZED || typeof this.options.token === "function");
+    if (!mayReturn && !renews) {
       this._end(bye);
       return;
     }
@@ -863,7 +865,7 @@ export class Client extends EventTarget {
     const allowsPlain = [...this.urls, this.socket?.url].some((url) => /^(ws|http):/i.test(url));
     const schemes = allowsPlain ? /^wss?:/ : /^wss:/;
     this.redirect = schemes.test(bye.reconnect_to ?? "") ? bye.reconnect_to : null;
-    if (bye.reconnect_after_ms) this.retryAfterMs = Math.random() * bye.reconnect_after_ms;
+    if (bye.reconnect_after_ms) this.retryAfterMs = (bye.reason === UNAUTHORIZED ? 1 : Math.random()) * bye.reconnect_after_ms;
     const socket = this.socket;
     this._lost({ code: 4000 + (bye.reason ?? 0) });
     socket?.close(1000);

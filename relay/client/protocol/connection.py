@@ -501,6 +501,12 @@ class ClientConnection:
         self._effects.append(Hangup(self.attempt, abort=False))
 
         reconnect = goodbye.reconnect
+        if goodbye.reason == kinds.UNAUTHORIZED and reconnect:
+            # The user was revoked a moment ago. A later token can work, but this one never will.
+            if self.credentials.discard() and (self.welcome is not None or now < self._first_token_deadline):
+                self._retry_with_later_token(reason, now, goodbye)
+                return
+            reconnect = False
         if self.state == "ready":
             self.credentials.fresh = False  # The goodbye is about the session's token, not one that is replacing it.
         if goodbye.reason in _TOKEN_REJECTED_REASONS and self.credentials.refused(is_login=self.state != "ready"):
@@ -510,6 +516,15 @@ class ClientConnection:
             self._retry(reason, now, goodbye)
         else:
             self._close(_ERROR_OF_REASON.get(goodbye.reason, ConnectionClosed)(reason))
+
+    def _retry_with_later_token(self, reason: str, now: float, goodbye: handshake.Goodbye) -> None:
+        """Try the same address again after the server's delay. This is no failed round, and causes no backoff."""
+        delay = max(goodbye.reconnect_after_ms / 1000, _FIRST_TOKEN_RETRY_S)
+        self._resume_key = None
+        self._outbound.detach()
+        self.state = "waiting"
+        self._deadline = now + delay
+        self._effects.append(Changed("waiting", self._race.way, reason=reason, wait_s=delay))
 
     def _retry(self, reason: str, now: float, goodbye: handshake.Goodbye | None = None) -> None:
         options = self._options

@@ -76,6 +76,12 @@ class Credentials:
         if self.offered == token:
             self.offered = ""
 
+    def discard(self) -> bool:
+        """Drop the token if the callback can provide another, and return whether it can."""
+        if self._has_callback:
+            self.token = ""
+        return self._has_callback
+
     def refused(self, is_login: bool = True) -> bool:
         """Handle a rejected token, and return whether it is worth retrying with a new one.
 

@@ -175,7 +175,7 @@ class DnsDiscovery:
         self._interval_s = poll_s
         self._reactor = reactor
         self._log_throttle = LogThrottle(reactor, REPEAT_S)
-        self._is_resolving = False
+        self.is_resolving = False
         self._on_found: OnFound | None = None
         self._poller = LoopingCall(self._poll)
         self._poller.clock = reactor
@@ -192,12 +192,12 @@ class DnsDiscovery:
             self._poller.stop()
 
     def _poll(self) -> None:
-        if not self._is_resolving:
-            self._is_resolving = True
+        if not self.is_resolving:
+            self.is_resolving = True
             resolver_for(self._reactor).resolveHostName(_AddressCollector(self._resolved), self._host)
 
     def _resolved(self, hosts: list[str]) -> None:
-        self._is_resolving = False
+        self.is_resolving = False
         if self._on_found is None:
             return
 

@@ -49,6 +49,7 @@ LAG_MAX: Final = 100
 It is not zero because a member always lags slightly while writes continue.
 """
 TOKEN_EXPIRED: Final = "the token (cluster.token) has expired: create a new one with `relay cluster token`"
+TOKEN_REVOKED: Final = "the token (cluster.token) was revoked: create a new one with `relay cluster token`"
 
 
 def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
@@ -111,6 +112,9 @@ class DynamicMembers:
         raft, messages: The transports for Raft traffic and for client messages.
         wall_s: Returns the Unix time.
         refuse: Shuts this node down with the given reason.
+
+    Attributes:
+        is_revoked: Returns whether the ID of a join token has been revoked.
     """
 
     def __init__(
@@ -124,6 +128,7 @@ class DynamicMembers:
     ) -> None:
         self.token_claims: JoinTokenClaims | None = read_token(str(config.token))[0] if config.token else None
         """The claims in this node's join token, if it has one."""
+        self.is_revoked: Callable[[str], bool] = lambda token_id: False
         self._config = config
         self._raft_links = raft
         self._message_links = messages
@@ -186,8 +191,8 @@ class DynamicMembers:
 
         if claims is not None and self.token_claims is not None:
             return REFUSED_PROTOCOL, "members with tokens cannot link to one another"
-        if claims is not None and claims.expires_at_s <= self._wall_s():
-            return REFUSED_PROTOCOL, TOKEN_EXPIRED
+        if fault := self._fault_of(claims):
+            return REFUSED_PROTOCOL, fault
         if self._uses_other_token(hello):
             return REFUSED_NODE, f"another member has the ID {hello.node}: restart this one to pick a new ID"
 
@@ -223,6 +228,14 @@ class DynamicMembers:
                 if path.role != LEAF:
                     finder.dial(path)
 
+    def _fault_of(self, claims: JoinTokenClaims | None) -> str:
+        """Return why a join token is no longer valid, or "" if it is valid or there is none."""
+        if claims is None:
+            return ""
+        if claims.expires_at_s <= self._wall_s():
+            return TOKEN_EXPIRED
+        return TOKEN_REVOKED if self.is_revoked(claims.id) else ""
+
     def _uses_other_token(self, hello: Hello) -> bool:
         claims = token_claims_of(hello)
         return claims is not None and self._credentials.get(hello.node, claims) != claims
@@ -235,9 +248,8 @@ class DynamicMembers:
         return node not in MEMBERS and not self._config.is_member
 
     def _poll(self) -> None:
-        now_s = self._wall_s()
-        if self.token_claims is not None and self.token_claims.expires_at_s <= now_s:
-            self._refuse(TOKEN_EXPIRED)
+        if fault := self._fault_of(self.token_claims):
+            self._refuse(fault)
 
         dialled = [
             dialer.link
@@ -246,12 +258,7 @@ class DynamicMembers:
         ]
         for link in (*self._raft_links.incoming, *filter(None, dialled)):
             peer = link.handshake.peer
-            claims = token_claims_of(peer)
-            if (
-                peer is not None
-                and claims is not None
-                and (claims.expires_at_s <= now_s or self._uses_other_token(peer))
-            ):
+            if peer is not None and (self._fault_of(token_claims_of(peer)) or self._uses_other_token(peer)):
                 link.end()
 
         self._message_finder.poll()

@@ -351,7 +351,8 @@ class CentrifugoMethods:
         user = _require_user(params)
         if not params.client:
             await self._dispatcher.execute(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
-        request = channels.Remove(channel=name, user=user, session=params.client)
+        # As in Centrifugo, whose subscription tokens often have no issue time, the user may subscribe again.
+        request = channels.Remove(channel=name, user=user, session=params.client, keep_tokens=True)
         removed = await self._dispatcher.execute(channels.REMOVE, request, caller)
         _require_answers(self._unchecked_nodes(params.client, removed.sessions, removed.missing))
         return {}

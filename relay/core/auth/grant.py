@@ -44,6 +44,26 @@ class KeyReplaced(Unauthenticated):
     """
 
 
+class AllTokensRevoked(KeyReplaced):
+    """Raised for a token from before a restore, or from before the revocation of everybody's tokens.
+
+    Its holder is not suspected of anything, so a stored session is kept for the next login.
+    """
+
+
+class RecentlyRevoked(Unauthenticated):
+    """Raised so soon after a user's revocation that even a new token can look older, if its issuer's clock is behind.
+
+    The client should try another token after ``RENEW_AFTER_S``.
+    """
+
+    RENEW_AFTER_S: Final = 1.0
+
+
+class AllTokensRecentlyRevoked(AllTokensRevoked, RecentlyRevoked):
+    """Raised so soon after the revocation of all tokens that even a new one can look older."""
+
+
 class TokenCheck(Hello, frozen=True):
     """Asks the authenticators about a token that an open session presents.
 

@@ -9,6 +9,9 @@ There are three kinds::
 The third, a *bucket*, holds the revocations of many users in 24 bytes each. A logout cannot be forgotten unless the
 lifetime of the tokens is known, so this is how old ones stay in effect without filling the node's memory.
 
+Two more things are stored as users, under names with a NUL character, which no real user has. They are a user's removal
+from a channel (``Key.of_removal``), and the revocation of all tokens (``EVERYBODY``).
+
 Two entries with the same key merge into one that refuses everything that either refused. Entries can therefore arrive
 in any order, and any number of times.
 """
@@ -25,6 +28,8 @@ import msgspec
 from msgspec import structs
 
 ALL_REALMS: Final = ""
+EVERYBODY: Final = "\0"
+"""The ``user`` of an entry that revokes the earlier tokens of all users."""
 BUCKETS: Final = 2048
 """The number of buckets in a realm. It is part of the stored format."""
 BUCKET_USERS_MAX: Final = 3000
@@ -42,6 +47,17 @@ class Key(NamedTuple):
     token: str = ""
     user: str = ""
     bucket: int = 0
+
+    @classmethod
+    def of_removal(cls, realm: str, user: str, channel: str) -> Key:
+        """Return the key of the entry that revokes a user's subscription tokens for one channel."""
+        return cls(realm, user=f"{user}\0{channel}")
+
+    @property
+    def user_and_channel(self) -> tuple[str, str]:
+        """The real user, and the channel from which that user was removed, or "" for any other entry."""
+        user, _, channel = self.user.partition("\0")
+        return user, channel
 
     @property
     def row_name(self) -> str:
@@ -122,6 +138,10 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             revoked_at=max(self.revoked_at or 0, other.revoked_at or 0) or None,
             packed=_merge_records(self.packed + other.packed),
         )
+
+    def with_cutoff(self, cutoff: float) -> Revocation:
+        """Return this revocation of a user with another ``cutoff``."""
+        return structs.replace(self, issued_before=int(cutoff), fraction_s=cutoff % 1 or None)
 
     def unpack(self, user: str) -> Revocation | None:
         """Return the revocation of ``user`` in this bucket, or None."""

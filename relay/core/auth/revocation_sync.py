@@ -13,6 +13,7 @@ repeats an entry until the peer has confirmed it.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import islice
@@ -23,7 +24,9 @@ from twisted.internet.defer import Deferred, DeferredList, gatherResults
 from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.logger import Logger
 
-from relay.core.auth.revocation_entries import Key, Revocation, decode_revocation
+from relay.core.auth.grant import AllTokensRevoked
+from relay.core.auth.revocation_entries import EVERYBODY, Key, Revocation, decode_revocation
+from relay.core.auth.revocations import has_token
 from relay.errors import LimitExceeded, NotFound, RelayError, Unauthenticated, Unavailable
 from relay.util.coroutines import start_coroutine
 from relay.util.log_throttle import LogThrottle
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
 
 TABLE: Final = "revoked"
 APPLY: Final = "revocations.apply"
+SEND_MISSING: Final = "revocations.send_missing"
 REPLICATE_S: Final = 2.0
 """How long a request waits for the table, and then for the other processes. Both fit within a request's deadline."""
 SWEEP_S: Final = 10.0
@@ -65,11 +69,13 @@ class RevocationSync:
         self._next_sweep_s = 0.0
         self._log_throttle = LogThrottle(hub.clock, period_s=60.0)
         self._check_later(entry.key for entry in revocations)
+        sessions.rights.check_not_removed = revocations.check_not_removed
 
     def serve(self, requests: PeerRequests) -> None:
         """Accept the revocations that other processes send. Without a table, also send them this process's list."""
         requests.register(APPLY, Revocation, self._apply_and_save)
         if self._hub.shared_tables is None:
+            requests.register_with_sender(SEND_MISSING, None, lambda peer, _: self._send_missing(peer))
             requests.observe_peers(on_ready=self._queue_whole_list, on_lost=lambda peer: self._unsent.pop(peer, None))
             for peer in requests.peers():
                 self._queue_whole_list(peer)
@@ -154,27 +160,75 @@ class RevocationSync:
     def _apply(self, revocation: Revocation) -> None:
         if not self.revocations.apply(revocation):
             return
-        if revocation.bucket:
-            # This process missed a logout until it was packed, and a bucket does not have the users' names.
+        key = revocation.key
+        if key.bucket or key.user == EVERYBODY:
+            # A bucket, which has logouts that this process missed until they were packed, lacks the users' names.
             self._sessions.rights.review_all()
             return
 
-        key = revocation.key
+        # Read this first, because the sessions are about to end.
+        cutoff = self.cutoff_for_tokens_in_use(key, revocation.revoked_at or 0)
         subscribers = [session for session, _ in self.subscriptions_of(key)]
         for session in dict.fromkeys(self.sessions_of(key) + subscribers):
             try:
                 self.revocations.check(session.identity)
+            except AllTokensRevoked:
+                self._sessions.rights.review(session)
             except Unauthenticated as error:
                 self._sessions.rights.close(session, str(error))
             else:
                 self._sessions.rights.review(session)
 
+        if cutoff > revocation.cutoff > 0:
+            sharing = start_coroutine(self._share(revocation.with_cutoff(cutoff)))
+            sharing.addErrback(lambda failure: log.failure("extending a revocation failed", failure))
+
+    async def _share(self, revocation: Revocation) -> None:
+        try:
+            await self.store(revocation)
+        except RelayError as error:
+            log.warn("extending a revocation to the tokens of a clock that is ahead: {error}", error=str(error))
+        await self.confirm(revocation)
+
+    def cutoff_for_tokens_in_use(self, key: Key, began_before: float = math.inf) -> float:
+        """Return the earliest cutoff that refuses the tokens which this process's sessions use under a user's key.
+
+        It is later than the present one if their issuer's clock is ahead, and 0 if there are no such tokens.
+
+        Args:
+            began_before: Tokens that were presented at this time or later do not count.
+        """
+        if not key.user:
+            return 0.0
+        _, channel = key.user_and_channel
+        tokens: list[Identity] = []
+        for session in self.sessions_of(key):
+            if not channel:
+                tokens.append(session.identity)
+            for name, grant in (session.grants or {}).items():
+                if grant.token is not None and channel in ("", name):
+                    tokens.append(grant.token)
+
+        # relay has checked only the issue time of a JSON Web Token. Any other could lock the user out for long.
+        cutoffs = [
+            math.nextafter(token.issued_at, math.inf)
+            for token in tokens
+            if token.source_kind == "jwt" and token.issued_at and (token.authenticated_at or 0) < began_before
+        ]
+        return max(cutoffs, default=0.0)
+
     def sessions_of(self, key: Key) -> list[Session]:
-        """Return this process's sessions of a token or a user."""
+        """Return this process's sessions of a token or a user, or for ``EVERYBODY`` all that have a token."""
+        if key.user == EVERYBODY:
+            realms = set(self._realms_of(key))
+            in_realms = (session for session in self._hub.sessions.values() if session.realm.name in realms)
+            return [session for session in in_realms if has_token(session.identity)]
+
         tokens = self._sessions.tokens
+        user, _ = key.user_and_channel
         sessions = []
         for realm in self._realms_of(key):
-            sessions += tokens.of_token(realm, key.token) if key.token else tokens.of_user(realm, key.user)
+            sessions += tokens.of_token(realm, key.token) if key.token else tokens.of_user(realm, user)
         return sessions
 
     def subscriptions_of(self, key: Key) -> dict[tuple[Session, str], Identity]:
@@ -264,6 +318,13 @@ class RevocationSync:
     def _queue_whole_list(self, peer: NodeId) -> None:
         # The next poll sends it. A peer that has only just been linked may not serve the request yet.
         self._unsent[peer] = OrderedDict.fromkeys(entry.key for entry in self.revocations)
+
+    def _send_missing(self, peer: NodeId) -> bool:
+        """Start sending a peer the entries that it may lack, and return whether it has them all."""
+        if peer not in self._unsent:
+            self._queue_whole_list(peer)
+        self._update_peers()
+        return not self._unsent.get(peer) and peer not in self._sending_to
 
     def _update_peers(self) -> None:
         """Start sending each linked peer the entries that it may lack."""

@@ -46,7 +46,7 @@ def make_token(
 
     claims: dict[str, Any] = {
         entry.user_claim: user,
-        "iat": int(now),
+        "iat": now,  # Without its fraction, the token would look older than a logout in the same second.
         "exp": int(now + lifetime_s),
         "jti": secrets.token_urlsafe(ID_BYTES),
     }

@@ -19,6 +19,7 @@ from relay import errors
 from relay.core.auth.grant import TokenCheck
 from relay.core.auth.verification import Identify, Purpose, Verdict, verify
 from relay.core.authorization import authorize
+from relay.core.channel_access import SubscriptionGrant
 from relay.core.channels.subscription_grants import grant_for
 from relay.core.sessions.base_peer import BasePeer
 from relay.core.sessions.call_drain import STOPPING, CallDrain
@@ -262,14 +263,14 @@ class ConnectionAdmission:
         identity = verdict.identity_for(TOKEN_PURPOSES[message.kind])
         if message.kind == kinds.SUBSCRIBE:
             options = msgspec.structs.replace(read(message, SubscribeOptions), token="")
-            grant = grant_for(session, self.sessions.rights.revalidate(identity), message.name)
+            grant = self._grant_for(session, identity, message.name)
             prefix = "" if message.get(kinds.HAS_TOKEN) is True else message.get(kinds.NAME_PREFIX, "")
             self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix, message.fields)
             return
         if message.kind == kinds.LAST_VALUES:
-            rights = self.sessions.rights
-            grant = grant_for(session, rights.revalidate(identity), message.name)
-            self.router.channels.views.open(session, message, grant, rights.revalidate_subscription_token)
+            grant = self._grant_for(session, identity, message.name)
+            revalidate = partial(self.sessions.rights.revalidate_subscription_token, session, message.name)
+            self.router.channels.views.open(session, message, grant, revalidate)
             return
 
         if message.kind == kinds.REFRESH and identity.user != session.user:
@@ -277,6 +278,13 @@ class ConnectionAdmission:
         before = session.identity
         self.sessions.rebind(session, identity)
         self._finish_identity_change(session, before, message)
+
+    def _grant_for(self, session: Session, token: Identity, name: str) -> SubscriptionGrant:
+        """Return the grant with which a subscription token admits the session to ``name``. Raises ``RelayError``."""
+        rights = self.sessions.rights
+        grant = grant_for(session, rights.revalidate(token), name)
+        rights.check_not_removed(token, session.user, name)
+        return grant
 
     def _finish_identity_change(self, session: Session, before: Identity, message: Message) -> None:
         async def finish() -> None:

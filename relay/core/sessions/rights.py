@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from relay import errors
-from relay.core.auth.grant import KeyReplaced, pattern_lists
+from relay.core.auth.grant import AllTokensRevoked, KeyReplaced, pattern_lists
 from relay.core.auth.wamp_logins import check_wamp_login
 from relay.core.authorization import allows_everything, session_may, subscription_request
 from relay.core.channel_access import (
@@ -69,6 +69,8 @@ class SessionRights:
         reviewers: The function that reviews each kind of credential. The key is the part of ``Identity.source`` before
             the colon. The function under the key "" handles all other kinds.
         admitters: Each returns an identity as if it had logged in on another connection, or raises ``Unauthenticated``.
+        check_not_removed: Takes a subscription token, a user and a channel. Raises ``Denied`` if the user has been
+            removed from the channel since the token was issued.
         settle_approvals: Asks the hooks, if there are any, about the pending subscriptions of a returning client.
     """
 
@@ -79,6 +81,7 @@ class SessionRights:
         self._unreviewed: list[Session] = []
         self.reviewers: dict[str, Review] = {"": lambda identity: identity}
         self.admitters: list[Callable[[Identity, IPeer], Identity]] = []
+        self.check_not_removed: Callable[[Identity, str, str], None] = lambda token, user, channel: None
         self.settle_approvals: Callable[[Channels, Session, Identity, IPeer], Awaitable[None]] | None = None
 
     # --- credentials ----------------------------------------------------------------------------------------------
@@ -130,7 +133,7 @@ class SessionRights:
             identity = self.revalidate(session.identity)
         except errors.Unauthenticated as error:
             warning_s = self._hub.config.auth.expiry_warning_s
-            may_refresh = session.peer is not None and warning_s > 0
+            may_refresh = session.peer is not None and warning_s > 0 and not isinstance(error, AllTokensRevoked)
             if isinstance(error, KeyReplaced) and (may_refresh or session.is_continued_by_login):
                 # Treat it as an expiry, so that replacing a key neither disconnects the clients that can refresh, nor
                 # deletes the messages that wait for a device.
@@ -326,7 +329,7 @@ class SessionRights:
         """Bring a subscription's grant up to date, or raise the error with which the subscription ends."""
         current = grant
         if grant is not None and grant.token is not None:
-            token = self.revalidate_subscription_token(grant.token)
+            token = self.revalidate_subscription_token(session, name, grant.token)
             if token is not grant.token:
                 current = SubscriptionGrant.of(token, name)
         elif grant is not None and grant.is_pending and not needs_approval(session, session.identity, name):
@@ -339,8 +342,9 @@ class SessionRights:
         if current is not grant:
             self._router.channels.grants.set(session, name, current)
 
-    def revalidate_subscription_token(self, token: Identity) -> Identity:
-        """Like ``revalidate``, but raise the error with which a subscription or view ends."""
+    def revalidate_subscription_token(self, session: Session, name: str, token: Identity) -> Identity:
+        """Like ``revalidate``, but raise the error with which the session's subscription or view of ``name`` ends."""
+        self.check_not_removed(token, session.user, name)
         try:
             return self.revalidate(token)
         except errors.Unauthenticated as error:

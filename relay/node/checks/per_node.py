@@ -34,7 +34,7 @@ def _features_needing_store(config: Config) -> dict[str, str]:
 
     features = {
         "queues and inboxes": "a consumer gets only the messages that were stored through its own node",
-        "revocations": "a revoked token logs in on a node that was down or cut off, until a peer has sent it its list",
+        "revocations": "a revoked token logs in on a node that is cut off, until a peer has sent it its list",
         "server-side subscriptions": "a node that was down or is added later does not have the changes",
         "last values": "a node that was down or is added later has old retained messages, or none",
         "stored sessions and wills": "no other node takes them over after a crash",

@@ -14,6 +14,7 @@ from twisted.python.failure import Failure
 
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.cluster.links.transport import AcceptFactory
+from relay.cluster.membership.discovery import DnsDiscovery
 from relay.cluster.mesh import Mesh, link_options
 from relay.config import Config
 from relay.core.collaborators import HubCollaborators
@@ -68,11 +69,13 @@ class MeshService(NodeService):
 
         options = options_for(section.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         number = int.from_bytes(os.urandom(NODE_BYTES), "big") + 1
+        backends = create_discovery_backends(node, section)
+        self._resolvers = [backend for backend in backends if isinstance(backend, DnsDiscovery)]
         mesh = self._mesh = Mesh(
             section.name,
             str(section.secret).encode(),
             number,
-            create_discovery_backends(node, section),
+            backends,
             node.reactor,
             random.random,
             os.urandom,
@@ -116,10 +119,14 @@ class MeshService(NodeService):
 
         finder = self._mesh.finder
         discovery_ends_s = self._reactor.seconds() + DISCOVERY_S
+
+        def is_discovering() -> bool:
+            # A slow start can use up the time before an address of ``find`` has even been resolved.
+            is_resolving = any(resolver.is_resolving for resolver in self._resolvers)
+            return is_resolving or finder.is_probing or self._reactor.seconds() < discovery_ends_s
+
         self._exchange.remote_nodes.startup.begin_with_discovery(
-            finder.discovered_nodes,
-            lambda: finder.is_probing or self._reactor.seconds() < discovery_ends_s,
-            self._section.messages.meeting_s,
+            finder.discovered_nodes, is_discovering, self._section.messages.meeting_s
         )
 
     def stopService(self) -> Any:

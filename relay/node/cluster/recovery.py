@@ -28,6 +28,7 @@ from relay.cluster.multiraft.startup import prepare_log, restore_group
 from relay.cluster.raft.types import ENTRY_NORMAL, Entry
 from relay.cluster.slots.state_machine import SlotMachine
 from relay.config.store import Store
+from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
 from relay.errors import ConfigError
 from relay.interfaces.backup_records import Origin
 from relay.keys.kv.machine import KeyValueMachine
@@ -48,6 +49,7 @@ from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.tools.export import RESTORE, StagedData, count_histories_and_queues
 from relay.store.sqlite.tools.records import StoreRecords
 from relay.store.sqlite.tools.replace import unused_path
+from relay.store.sqlite.tools.revocations import revoke_all_tokens
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import GroupWrite
 from relay.util.file_owner import FileOwner
@@ -61,8 +63,10 @@ Progress = Callable[[str, int, int], object]
 """A progress callback. It receives the name of the current step, the amount done and the total amount expected."""
 
 
-def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Contents]:
+def stage_backup(backup: str, data: str, progress: Progress, keep_tokens: bool = False) -> tuple[Origin, Contents]:
     """Copy ``backup`` into the data directory of a node that has never been in a cluster, and verify the copy.
+
+    The revocations since the backup are lost, so all tokens issued so far are revoked, unless ``keep_tokens`` is set.
 
     Raises:
         ConfigError: The directory already holds data.
@@ -84,6 +88,10 @@ def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Co
     verify(backup, lambda done: progress("verifying", done, size))
     owner = FileOwner(data)
     Path(data).mkdir(parents=True, exist_ok=True, mode=0o700)
+    if not keep_tokens:  # The node writes its own revocations to the cluster before it imports anything else.
+        revocations = Path(data, REVOCATIONS_FILE)
+        revoke_all_tokens(revocations)
+        owner.hand_over(str(revocations))
     OsFileSystem().make_directory(str(directory))
     with open(backup, "rb") as source, open_for_replacement(str(directory / RESTORE)) as copy:
         owner.hand_over(copy.name)

@@ -20,6 +20,7 @@ import os.path
 import sqlite3
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -41,7 +42,12 @@ from relay.store.sqlite.tools.keys import (
     mark_keys_complete,
 )
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
-from relay.store.sqlite.tools.revocations import add_revocations, check_revocations, extract_revocations
+from relay.store.sqlite.tools.revocations import (
+    add_revocations,
+    check_revocations,
+    extract_revocations,
+    revoke_all_tokens,
+)
 from relay.store.sqlite.tools.side_files import check_side_tables
 from relay.util.file_owner import FileOwner
 from relay.wire.key_groups import DEFAULT_GROUP
@@ -52,6 +58,8 @@ RESTORED_SUFFIX: Final = ".restored"
 REPLACED_SUFFIX: Final = ".replaced"
 STEP_PAGES: Final = 4096
 """The number of pages that are copied between checks of the WAL's size. They amount to 16 MiB."""
+ORIGIN_COUNTER: Final = "backup of"
+"""The counter in which a backup records the lineage of its store."""
 NAME: Final = "relay-%Y%m%dT%H%M%SZ.db"
 """File name for a backup written to a directory. The time is in UTC."""
 
@@ -114,12 +122,38 @@ def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tup
     return target, report
 
 
+def has_later_revocations(source_path: str, path: str, revocations: Path) -> bool:
+    """Return whether ``revocations`` has those that were made after the backup at ``source_path``.
+
+    A node that has never revoked anything has no such file, so the store at ``path`` shows whether its data is there.
+    """
+    if not os.path.exists(path):
+        return revocations.exists()
+    # A node that was started after the loss of its data has made a new store. A damaged store is the old one.
+    origin = _read_counter(source_path, ORIGIN_COUNTER)
+    lineage = _read_counter(path, "lineage")
+    return not (origin and lineage) or origin == lineage
+
+
+def _read_counter(path: str, name: str) -> int:
+    """Return a counter of the store or backup at ``path``, or 0 if it has none or is too damaged to tell."""
+    try:
+        with closing(open_store(path, readonly=True)) as connection:
+            row = connection.execute("SELECT value FROM counters WHERE name = ?", (name,)).fetchone()
+    except sqlite3.Error, ConfigError:
+        return 0
+    return 0 if row is None else int(row[0])
+
+
 def restore(
-    source_path: str, path: str, revocations: Path, *, even_if_damaged: bool = False
+    source_path: str, path: str, revocations: Path, *, even_if_damaged: bool = False, revokes_tokens: bool = False
 ) -> tuple[str, CheckReport]:
     """Replace the store at ``path`` with the copy at ``source_path``, and add its revocations to ``revocations``.
 
     If root does this, the files go to the owner of the replaced store, or else to the owner of its directory.
+
+    Args:
+        revokes_tokens: Whether to revoke all tokens that have been issued so far.
 
     Returns:
         The new path of the replaced store ("" if there was none), and a report on the copy.
@@ -149,6 +183,9 @@ def restore(
         finally:
             source.close()
         _reset_epochs_in(new_path)
+        # This comes first, so that an interrupted restore leaves no list that looks complete.
+        if revokes_tokens:
+            revoke_all_tokens(revocations)
         extract_revocations(new_path, revocations)
 
         for group in (DEFAULT_GROUP, *key_groups_in_backup(new_path)):
@@ -185,6 +222,9 @@ def copy_database(source: sqlite3.Connection, target: str, on_step: Callable[[],
         source.execute("SELECT count(*) FROM realms").fetchone()  # starts the read snapshot
         source.backup(connection, pages=STEP_PAGES, progress=lambda *_: on_step(), sleep=0)
         connection.execute("PRAGMA journal_mode = DELETE")
+        origin = generation_of(connection)
+        if origin is not None and origin.lineage:
+            connection.execute("INSERT OR REPLACE INTO counters VALUES (?, ?)", (ORIGIN_COUNTER, origin.lineage))
         advance_counter(connection, 0, in_use=False)
     except BaseException as error:
         connection.close()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from relay.core.auth.revocation_entries import EVERYBODY, Revocation
 from relay.core.auth.revocation_file import FILE, Contents, decode_lines, encode_lines, read_file, write_file
 from relay.store.sqlite.tools.replace import DAMAGED_SUFFIX, unused_path
 
@@ -53,12 +55,18 @@ def extract_revocations(copy_path: str, file: Path) -> None:
     with closing(sqlite3.connect(copy_path)) as copy:
         entries = _read_backup(copy).entries
         copy.executescript("DROP TABLE IF EXISTS revocation_file;")
-    if not entries:
-        return
+    if entries:
+        _add_entries(file, entries)
 
-    entries += read_file(file).entries  # The node removes duplicates when it starts.
+
+def revoke_all_tokens(file: Path) -> None:
+    """Add an entry to ``file`` that refuses every token issued so far, in place of the revocations that are lost."""
+    _add_entries(file, [Revocation(realm="default", in_all_realms=True, user=EVERYBODY, revoked_at=time.time())])
+
+
+def _add_entries(file: Path, entries: list[Revocation]) -> None:
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_file(file, encode_lines(entries))
+    write_file(file, encode_lines(entries + read_file(file).entries))  # The node removes duplicates when it starts.
 
 
 def _read_backup(backup: sqlite3.Connection) -> Contents:

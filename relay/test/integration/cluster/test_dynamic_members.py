@@ -117,6 +117,13 @@ class JoinRequestTests(SynchronousTestCase):
         self.clock.advance(1)
         self.assertEqual(self.ended, [TOKEN_EXPIRED])
 
+    def test_revoked_token_is_refused(self):
+        voter = self.dynamic_members(node=1, peers=PEERS)
+        revoked, other = (JoinTokenClaims(1000, letter * 8) for letter in "ab")
+        voter.is_revoked = lambda token_id: token_id == revoked.id
+        self.assertIn("was revoked", str(voter.check_hello(hello(MEMBER, revoked.feature))))
+        self.assertIsNone(voter.check_hello(hello(MEMBER, other.feature)))
+
     def test_hubs_are_always_dialled(self):
         """Other members are dialled only while there are few of them, and only if neither side uses a token."""
         roles = {1: HUB, 2: HUB, MEMBERS[1]: 0, MEMBERS[2]: LEAF}
@@ -233,9 +240,20 @@ class NodeTests(SynchronousTestCase):
         one.signal(signal.SIGKILL)
         self.assertEqual(other.stop(), 0)
         self.wait_until_healthy(3)
+        self.revoke_the_token_of_a_member(result.output.strip())
         identities = json.loads((self.first.folder / "data" / "cluster" / "identity.json").read_text())["known"]
         self.assertEqual(sorted(identities), ["2", "3"])
         self.replace_a_voter()
+
+    def revoke_the_token_of_a_member(self, token: str) -> None:
+        async def revoke() -> None:
+            async with await connect(self.first.tcp) as client:
+                await client.pull("$admin.token.revoke", {"token": read_token(token)[0].id})
+
+        member = self.start_member(token=token)
+        asyncio.run(revoke())
+        self.first.wait_until(lambda: "(cluster.token) was revoked" in member.log)
+        self.wait_until_healthy(3)
 
     def behind_hubs(self) -> list[str]:
         """Return the roles of the peers that are reached through a hub.

@@ -187,6 +187,27 @@ class LogoutTests(EndedTokenCase):
             self.assertEqual((app.events["ended"], app.channel_tokens.issued), ([], token_count))
 
     @in_clients(*ALL)
+    async def test_first_login_tries_later_tokens_until_one_is_new_enough(self, app):
+        await app.run("ping")
+        app.login.overrides = {"iat": time.time()}  # The issuer's clock is behind.
+        await self.log_out(app)
+        connecting = app.connect()
+        await app.until(lambda: app.login.issued)
+        app.login.recover()
+        await connecting
+        self.assertEqual(app.events["closed"], [])
+
+    @in_clients(*ALL)
+    async def test_fixed_token_is_not_tried_again(self, app):
+        old = sign(app.name)
+        await app.run("ping")
+        await self.log_out(app)
+        with self.assertRaises(errors.RelayError) as refusal:
+            await app.connect(token=old)
+        self.assertIn("revoked", str(refusal.exception))
+        self.assertLessEqual(len(app.network.links), 1)
+
+    @in_clients(*ALL)
     async def test_withdrawn_channel_ends(self, app):
         await self.start(app)
         app.channel_tokens.state = "signed out"

@@ -49,7 +49,8 @@ MEANINGS: Final = {
     kinds.IDLE: "The client stopped responding to heartbeats.",
     kinds.TOO_LARGE: "A frame exceeded a size limit.",
     kinds.RATE: "The client exceeded a rate limit.",
-    kinds.UNAUTHORIZED: "The client's credentials were missing or rejected.",
+    kinds.UNAUTHORIZED: "The client's credentials were missing or rejected. Just after a logout, the goodbye has "
+    "`reconnect` all the same: try a new token after `reconnect_after_ms`.",
     kinds.HANDSHAKE_TIMEOUT: "The handshake did not finish in time.",
     kinds.REVOKED: "The session's token was revoked.",
     kinds.LIMIT: "A limit, such as on the number of connections or sessions, was reached.",

@@ -291,6 +291,7 @@ class RevocationTests(OperationsCase):
         self.assertEqual(thief.goodbye().reason, kinds.REVOKED)
         self.assertRaises(Unauthenticated, self.revocations.check, old)
         self.assertRaises(Unauthenticated, self.open_revocations().check, old)
+        self.core.pass_time(1)
         self.guest("ann", token="t2")
 
     def test_whole_token_is_refused_and_not_logged(self):

@@ -30,7 +30,7 @@ class LogoutKeyTests(SynchronousTestCase):
         return dispatcher.execute(REVOKE_TOKEN, RevokeToken(**request), caller_for("site", key, b"site"))
 
     def test_logs_out_its_own_user(self):
-        self.successResultOf(self.revoke(user="ann"))
+        self.successResultOf(self.revoke(user="ann", issuer_time_us=1))
 
     def test_needs_the_setting(self):
         self.failureResultOf(self.revoke(may_log_out=False, user="ann"), Denied)

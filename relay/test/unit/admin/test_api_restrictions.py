@@ -112,7 +112,7 @@ class AccessChecks:
         self.assertEqual(self.closed(), [True, False, False])
 
     def test_revocation_of_a_user(self):
-        self.request("token.revoke", user="ann")
+        self.request("token.revoke", user="ann", issuer_time_us=1)  # A logout is answered at once.
         self.assertEqual(self.closed(), [True, True, False])
 
     def test_revocation_that_cannot_be_followed_is_refused(self):

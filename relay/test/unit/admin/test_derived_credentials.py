@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred
 
 from relay.admin.auth import WRONG_KEY_DELAY_S, hash_of
 from relay.admin.grpc.service import GrpcAdminService
+from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.rest.api import RestApi
 from relay.admin.schema import traces
 from relay.config.api import Api, ApiKey
@@ -32,6 +33,7 @@ class DerivedCredentialTests(ApiCase):
         super().setUp()
         self.node = Credentials(self.mktemp(), self.core)
         self.node.reload(api=API)
+        RevocationOperations(self.dispatcher, self.core.hub, self.core.sessions, self.node.revocation_sync)
         self.api = RestApi(self.dispatcher, self.node.keys, 10_000)
         self.connect()
 
@@ -57,6 +59,26 @@ class DerivedCredentialTests(ApiCase):
         self.assertEqual(self.status(key), 200)
         self.node.revoke(token="one")
         self.assertEqual((self.status(key), self.status(unused)), (401, 401))
+
+    def sign_out(self, key):
+        return self.json("logout", Authorization=f"Bearer {key}")
+
+    def test_sign_out_ends_the_login_with_all_that_was_derived_from_it(self):
+        for credential in (KEY, token("ann", role="read")):
+            key, other_login = self.login(credential), self.login(credential)
+            ended = [key, self.login(self.ticket(key)), self.ticket(key)]
+            self.assertEqual(self.sign_out(key), {"missing": []})
+            self.assertEqual([self.status(each) for each in ended], [401, 401, 401])
+            self.assertEqual([self.status(credential), self.status(other_login)], [200, 200])
+
+    def test_only_a_login_can_be_signed_out(self):
+        self.problem(400, "logout", Authorization=f"Bearer {KEY}")
+
+    def test_sign_outs_leave_space_for_revoked_tokens(self):
+        self.node.reload(revocations_max=1)
+        self.sign_out(self.login(KEY))
+        self.send("logout", Authorization=f"Bearer {self.login(KEY)}")
+        self.assertIn(b"too many tokens are revoked to end a login", self.answer().body)
 
     def test_login_ends_with_an_expired_token(self):
         key = self.login(self.ticket(token("ann", role="admin", exp=self.core.hub.unix_time() + 5)))
@@ -104,6 +126,20 @@ class DerivedCredentialTests(ApiCase):
             self.assertEqual(len(closed), 1)
             last = self.talk.transport.take().partition(b"event: error\n")[2].partition(b"data: ")[2].splitlines()[0]
             self.assertIn(text, json.loads(last)["message"])
+
+    def test_trace_ends_with_a_sign_out(self):
+        async def idle(request, caller):
+            yield await Deferred()
+
+        self.dispatcher.register_stream(traces.FOLLOW, idle)
+        key = self.login(KEY)
+        self.send("trace?user=ops", method="GET", Authorization=f"Bearer {key}")
+        stream = self.talk
+        self.connect()
+        self.sign_out(key)
+        self.core.pass_time(2)
+        self.talk = stream
+        self.assertIn(b"signed out", self.answer().body)
 
     def test_grpc_trace_ends_with_its_credential(self):
         async def idle(request, caller):

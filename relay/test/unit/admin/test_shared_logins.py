@@ -40,7 +40,12 @@ class LoginCase(ApiCase):
         identify = self.credentials.chain.identify_token
         for node in nodes:
             self.keys[node] = ApiKeyAuthenticator(
-                config, hub.wheel, identify=identify, wall=hub.unix_time, peer_requests=self.requests[node]
+                config,
+                hub.wheel,
+                identify=identify,
+                wall=hub.unix_time,
+                peer_requests=self.requests[node],
+                is_revoked=self.credentials.revocations.is_token_revoked,
             )
 
     def issue(self, caller=OPERATOR, **options):
@@ -68,6 +73,13 @@ class SurvivalTests(LoginCase):
         key = self.issue()
         self.cluster.partition(1)
         self.assertEqual(self.status(key), 200)
+
+    def test_signed_out_login_ends_on_a_node_that_has_a_copy(self):
+        key = self.issue()
+        self.cluster.partition(1)
+        (issued,) = self.keys[2]._issued.values()
+        self.credentials.revoke(token=issued.caller.login_id)
+        self.assertEqual(self.status(key), 401)
 
     def test_login_for_a_token_outlives_its_issuer(self):
         key = self.issue(ANN)

@@ -13,6 +13,8 @@ from relay.cli.main import run
 from relay.config import Config
 from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.store import Store
+from relay.core.auth.revocation_entries import EVERYBODY
+from relay.core.auth.revocation_file import FILE, read_file
 from relay.errors import ConfigError
 from relay.interfaces.backup_records import HistoryRecord, KeyRecord, Origin, PublicationRow
 from relay.node.data_layout import RECOVERING_DIRECTORY, check_data_directory, is_replicated, slots_directory
@@ -55,9 +57,13 @@ class BackupCommandTests(SynchronousTestCase):
         self.assertEqual((status, os.path.exists(self.data)), (1, False))
         self.assertIn("the file is incomplete", output)
 
-    def test_restore_warns_of_later_revocations(self):
-        status, output = self.relay("cluster", "restore", self.backup, self.data)
-        self.assertEqual(status, 0)
+    def test_restore_revokes_all_tokens(self):
+        self.relay("cluster", "restore", self.backup, self.data)
+        self.assertEqual([entry.user for entry in read_file(Path(self.data, FILE)).entries], [EVERYBODY])
+
+    def test_restore_that_keeps_the_tokens_warns_of_later_revocations(self):
+        status, output = self.relay("cluster", "restore", "--keep-tokens", self.backup, self.data)
+        self.assertEqual((status, Path(self.data, FILE).exists()), (0, False))
         self.assertRegex(output, "revoked after this backup may be accepted again; .* `relay token revoke`")
 
     def test_restore_needs_an_empty_directory(self):
@@ -104,7 +110,7 @@ class BackupCommandTests(SynchronousTestCase):
 
     def test_root_recovers_for_the_owner_of_the_data_directory(self):
         require("root")
-        self.relay("cluster", "restore", self.backup, self.data)
+        self.relay("cluster", "restore", "--keep-tokens", self.backup, self.data)
         slots_directory(self.data).parent.rename(Path(self.data) / RECOVERING_DIRECTORY)
         os.chown(self.data, 65534, 65534)
         self.relay("cluster", "recover", self.data)

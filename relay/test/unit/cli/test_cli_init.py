@@ -125,7 +125,7 @@ class NewProjectTests(InitCase):
         page, _, token = self.create_link("--for=60").stdout.strip().partition("#token=")
         claims = jwt.decode(token, options={"verify_signature": False})
         self.assertEqual(page, "http://127.0.0.1:9090/")
-        self.assertEqual((claims["sub"], claims["exp"] - claims["iat"]), ("bob", 60))
+        self.assertEqual((claims["sub"], claims["exp"] - int(claims["iat"])), ("bob", 60))
 
     def test_link_needs_a_listener_with_pages(self):
         self.init()

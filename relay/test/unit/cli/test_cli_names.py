@@ -106,7 +106,7 @@ class TokenTests(SynchronousTestCase):
         output = relay("token", *line.split(), "--config", self.file).output
         claims = jwt.decode(output.strip(), jwt.Key.load(SECRET, "HS256"))
         del claims["jti"]
-        return claims.pop("exp") - claims.pop("iat"), claims
+        return claims.pop("exp") - int(claims.pop("iat")), claims
 
     def test_token_lasts_a_day_by_default(self):
         self.assertEqual(self.claims("create ann"), (86_400, {"sub": "ann"}))

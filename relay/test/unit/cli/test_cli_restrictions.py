@@ -170,7 +170,7 @@ class TokenTests(CommandCase):
 
     def test_restrictions_apply(self):
         claims = self.claims_of("token create ann --for 60 --publish news")
-        self.assertEqual(claims["exp"] - claims["iat"], 60)
+        self.assertEqual(claims["exp"] - int(claims["iat"]), 60)
         self.assertEqual(claims["permissions"], {"publish": ["news"]})
 
     def test_restriction_before_the_subcommand_is_refused(self):

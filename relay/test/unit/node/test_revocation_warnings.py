@@ -12,7 +12,11 @@ class RevocationTests(SynchronousTestCase):
         node.reload(jwt=issuer(realm_claim="realm"))
         node.core.connect(token=token("ann", realm="acme"))
         lines = capture_log_lines(self)
-        self.successResultOf(node.dispatcher.execute_by_name("token.revoke", {"user": user}, key_realm))
+        self.successResultOf(
+            node.dispatcher.execute_by_name(
+                "token.revoke", {"user": user, "issuer_time_us": int(node.core.hub.unix_time() * 1_000_000)}, key_realm
+            )
+        )
         return "\n".join(lines)
 
     def test_user_of_another_realm(self):

@@ -14,7 +14,7 @@ from twisted.trial.unittest import TestCase
 from relay.bridges.lifecycle import table as lifecycle
 from relay.cli.main import cli
 from relay.config.store import Store
-from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocation_entries import EVERYBODY, Revocation
 from relay.core.auth.revocation_file import encode_lines, read_file
 from relay.core.journal.entries import JOURNAL_REALM
 from relay.core.queues.registry import SINKS, WEBHOOKS
@@ -71,12 +71,35 @@ class BackupTests(TestCase):
             return 2, str(result.exception)
         return result.return_value, result.output
 
-    def test_restore_warns_of_later_revocations(self) -> None:
+    def revoked_by_restore(self, *options: str) -> list[str]:
+        """Restore the backup, and return the users that are revoked afterwards."""
+        self.assertEqual(self.run_command("restore", *options, self.copy, self.directory)[0], 0)
+        return [entry.user for entry in read_file(Path(self.directory, "revoked.jsonl")).entries]
+
+    def back_up(self, *, loses_data: bool) -> None:
         self.open_store().stop()
         self.run_command("backup", self.directory, self.copy)
-        result = CliRunner().invoke(cli, ["store", "restore", self.copy, self.directory], standalone_mode=False)
-        self.assertEqual(result.return_value, 0)
-        self.assertRegex(result.stderr, "revoked after this backup may be accepted again; .* `relay token revoke`")
+        if loses_data:
+            for file in Path(self.directory).glob("relay.db*"):
+                file.unlink()
+
+    def test_restore_over_the_old_data_keeps_the_tokens(self) -> None:
+        self.back_up(loses_data=False)
+        self.open_store().stop()
+        self.assertEqual(self.revoked_by_restore(), [])
+
+    def test_restore_after_a_loss_revokes_all_tokens(self) -> None:
+        self.back_up(loses_data=True)
+        self.assertEqual(self.revoked_by_restore(), [EVERYBODY])
+
+    def test_store_that_was_made_after_the_loss_does_not_pass_for_the_old_one(self) -> None:
+        self.back_up(loses_data=True)
+        self.open_store().stop()
+        self.assertEqual(self.revoked_by_restore(), [EVERYBODY])
+
+    def test_restore_can_keep_the_tokens(self) -> None:
+        self.back_up(loses_data=True)
+        self.assertEqual(self.revoked_by_restore("--keep-tokens"), [])
 
     def test_live_backup_has_all_acknowledged_data(self) -> None:
         """The data is still only in SQLite's write-ahead log. A restore starts new epochs and keeps the old store."""

@@ -1,7 +1,12 @@
 """A device's stored session outlives its token, but not a revocation."""
 
+from pathlib import Path
+from unittest.mock import patch
+
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.core.auth.revocation_file import FILE
+from relay.store.sqlite.tools.revocations import revoke_all_tokens
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer
 from relay.test.support.fixtures.mqtt import MqttNode, Published
 from relay.test.support.fixtures.queue import QueueCore
@@ -68,6 +73,23 @@ class ExpiredDeviceTests(SynchronousTestCase):
         self.command("cmd.b")
         self.start(7200)
         self.assertEqual(self.commands_after_login(), [b"cmd.a", b"cmd.b"])
+
+    def test_restore_refuses_the_token_and_keeps_the_messages(self):
+        old = self.token("van")
+        self.van.lose()
+        self.command("cmd.a")
+        with patch("time.time", lambda: self.core.hub.unix_time() + 1):
+            revoke_all_tokens(Path(self.directory, FILE))
+        self.start(2)
+        self.assertEqual(self.commands_after_login(old), [])
+        self.assertEqual(self.commands_after_login(), [b"cmd.a"])
+
+    def test_revoking_everybody_closes_the_connection_and_keeps_the_messages(self):
+        self.node.revoke(everybody=True)
+        self.mqtt.turn()
+        self.assertTrue(self.van.ended)
+        self.command("cmd.a")
+        self.assertEqual(self.commands_after_login(), [b"cmd.a"])
 
     def test_expired_token_gets_nothing_and_deletes_nothing(self):
         old = self.token("van")

@@ -91,10 +91,9 @@ class LoginTimeTests(LogoutCase):
         self.assertIsNone(self.revocations.check(Identity("ann", "default", Permissions(Permit()), "majula")))
 
     def test_clock_that_is_set_back_locks_nobody_out(self):
-        issued_at = self.now() + 1
         self.log_out("ann")
         self.core.wall_offset_s -= 60
-        self.assertIsNone(self.refusal_of("ann", iat=issued_at))
+        self.assertIsNone(self.revocations.check(self.begin_cookie_login("ann")))
 
     def test_older_entry_does_not_weaken_a_newer_one(self):
         login = self.begin_cookie_login("ann")
@@ -128,9 +127,11 @@ class IssueTimeTests(LogoutCase):
         self.core.pass_time(0.5)
         second = int(self.now())
         self.log_out("ann")
-        self.assertEqual(self.refusal_of("ann", iat=second), kinds.UNAVAILABLE)
+        self.assertEqual(self.refusal_of("ann", iat=second), kinds.UNAUTHORIZED)
+        self.assertTrue(self.client.goodbye().reconnect)
         self.core.pass_time(3)
         self.assertEqual(self.refusal_of("ann", iat=second), kinds.UNAUTHORIZED)
+        self.assertFalse(self.client.goodbye().reconnect)
 
 
 class ExplanationTests(LogoutCase):
@@ -165,7 +166,9 @@ class ExplanationTests(LogoutCase):
 class RealmTests(LogoutCase):
     def revoke_as(self, caller_realm, **fields):
         caller = Caller(name="key", realm=caller_realm)
-        return self.credentials.dispatcher.execute(REVOKE_TOKEN, RevokeToken(**fields), caller)
+        reply = Deferred.fromCoroutine(self.credentials.dispatcher.execute(REVOKE_TOKEN, RevokeToken(**fields), caller))
+        self.core.clock.advance(1)
+        return reply
 
     def refusing_realms(self):
         return [name for name in ("default", "acme") if self.refusal_of("ann", realm=name, jti="t", iat=self.now() - 9)]

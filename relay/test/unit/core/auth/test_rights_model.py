@@ -12,7 +12,14 @@ import tempfile
 import attrs
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.core import FakeClient
@@ -32,8 +39,12 @@ NEEDS = {"channel": "subscribe", "group": "subscribe", "procedure": "register", 
 GROUP = "$group.g."
 DEVICE = 2
 """The client that uses MQTT, and whose session is stored."""
-LIFETIME_S = 5
+LIFETIME_S = 4
+LEEWAY_S = 1
 STEP_S = 7
+TIMER_SLACK_S = 2
+WAITS_MAX = 8
+"""Each revocation of users waits for the next second, and together they must stay within the resume window."""
 
 users = st.sampled_from(("ann", "bob"))
 slots = st.sampled_from((0, 1))
@@ -82,7 +93,10 @@ class RightsMachine(RuleBasedStateMachine):
         self.secret = "0" * 32
         self.tokens = []
         self.revoked = set()
+        self.outdated = set()
+        """The tokens from before the revocation of everybody's, which keeps a stored session."""
         self.clients = {}
+        self.wait_count = 0
         self.start(0.0)
 
     def teardown(self):
@@ -92,11 +106,14 @@ class RightsMachine(RuleBasedStateMachine):
         self.core = QueueCore(config=CONFIG)
         self.core.wall_offset_s = at
         self.node = Credentials(self.directory, self.core)
+        self.node.serve_channel_operations()
         self.configure()
         self.mqtt = MqttNode(self.disk, core=self.core)
 
     def configure(self):
-        self.node.reload(jwt=issuer(secret=self.secret, permissions=self.defaults), expiry_warning_s=0)
+        self.node.reload(
+            jwt=issuer(secret=self.secret, permissions=self.defaults, leeway_s=LEEWAY_S), expiry_warning_s=0
+        )
 
     def issue(self, user, content, channel=""):
         own, expires = content
@@ -112,8 +129,8 @@ class RightsMachine(RuleBasedStateMachine):
     # --- the model ----------------------------------------------------------------------------------------------------
 
     def is_valid(self, token):
-        expired = token.expires_at is not None and token.expires_at <= self.core.hub.unix_time()
-        return token.secret == self.secret and token.id not in self.revoked and not expired
+        expired = token.expires_at is not None and token.expires_at + LEEWAY_S <= self.core.hub.unix_time()
+        return token.secret == self.secret and token.id not in self.revoked | self.outdated and not expired
 
     def may_hold(self, client, kind, name, token):
         if token is not None:
@@ -221,10 +238,54 @@ class RightsMachine(RuleBasedStateMachine):
         self.revoked.add(token.id)
         self.node.revoke(token=token.id)
 
+    @precondition(lambda self: self.wait_count < WAITS_MAX)
     @rule(user=users)
     def revoke_user(self, user):
         self.revoked |= {token.id for token in self.tokens if token.user == user}
         self.node.revoke(user=user)
+        self.finish_revocation()
+
+    @precondition(lambda self: self.wait_count < WAITS_MAX)
+    @rule(user=users, name=st.sampled_from((*NAMES, "private")))
+    def remove_from_channel(self, user, name):
+        self.revoked |= {token.id for token in self.tokens if (token.user, token.channel) == (user, name)}
+        self.node.ask("channel.remove", user=user, channel=name)
+        for client in self.clients.values():
+            if client.user == user:
+                client.held.pop(("channel", name), None)
+        self.finish_revocation()
+
+    @precondition(lambda self: self.wait_count < WAITS_MAX)
+    @rule()
+    def revoke_everybody(self):
+        self.outdated |= {token.id for token in self.tokens}
+        self.node.revoke(everybody=True)
+        self.finish_revocation()
+
+    def finish_revocation(self):
+        """Give the timers of the tokens that have expired meanwhile time to fire, and then try the earlier tokens."""
+        self.wait_count += 1
+        expiries = [token.expires_at + LEEWAY_S for token in self.tokens if token.expires_at is not None]
+        while any(0 <= self.core.hub.unix_time() - expiry < TIMER_SLACK_S for expiry in expiries):
+            self.core.pass_time(1)
+        self.present_earlier_tokens()
+
+    @rule()
+    def present_earlier_tokens(self):
+        """Try the latest tokens in new sessions. Exactly those that are still valid must work."""
+        for token in self.tokens[-6:]:
+            guest = FakeClient(self.core)
+            login = attrs.evolve(token, id="new", channel="", expires_at=None, secret=self.secret)
+            login = attrs.evolve(login, issued_at=int(self.core.hub.unix_time())) if token.channel else token
+            guest.send(kinds.HELLO, "", {"token": login.text}, seq=0)
+            session = guest.connection.session
+            works = session is not None
+            if token.channel:
+                guest.send(kinds.SUBSCRIBE, token.channel, {"token": token.text})
+                works = token.channel in session.subscriptions
+            assert works == self.is_valid(token), token
+            if session is not None:
+                self.core.sessions.close(session, kinds.KICKED)
 
     @rule(defaults=permissions, rotate=st.sampled_from((False, False, False, True)), restart=st.booleans())
     def change_configuration(self, defaults, rotate, restart):

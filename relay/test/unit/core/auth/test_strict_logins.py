@@ -1,6 +1,7 @@
 """Tests for tokens that must expire, and for permissions in which ``push`` says nothing about queues."""
 
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
@@ -67,8 +68,10 @@ class ExpiryTests(SynchronousTestCase):
         self.assert_admits(node, signed)
 
     def test_token_of_a_back_end_is_accepted(self):
-        with Backend("http://127.0.0.1:1", secret=SECRET) as backend:
-            self.assert_admits(self.start(), backend.token("ann", lifetime_s=YEAR_2100))
+        node = self.start()
+        with Backend("http://127.0.0.1:1", secret=SECRET) as backend, patch("time.time", node.core.hub.unix_time):
+            signed = backend.token("ann")
+        self.assert_admits(node, signed)
 
 
 class EnqueueTests(SynchronousTestCase):
