@@ -384,7 +384,9 @@ class Player:
                 return
 
     async def evict(self):
-        await self.deployment.operate("channel.remove", channel=f"{self.name}.log", user=self.issuer.user)
+        # The model's eviction ends only the subscriptions that the node has, and not those that a client restores.
+        user = self.issuer.user
+        await self.deployment.operate("channel.remove", channel=f"{self.name}.log", user=user, keep_tokens=True)
         await self._glance()
 
     async def log_out(self):
