@@ -6,6 +6,7 @@ Handlers, clients and the command line use this module; bodies that are only for
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys, decode_unt
 from relay.wire.size_limits import describe_fault
 from relay.wire.typed import protobuf_bodies, pydantic_bodies
 from relay.wire.typed.nested_objects import find_objects
-from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
+from relay.wire.typed.pydantic_dataclasses import DATACLASSES_MODULE, mask_dataclasses
 from relay.wire.typed.value_differences import is_secret_class
 
 DEPTH_MAX: Final = 100
@@ -26,6 +27,7 @@ DEPTH_MAX: Final = 100
 Without this limit, a value could be just shallow enough to decode, but too deep to encode once it is embedded. The
 error would then affect the recipient instead of the sender.
 """
+_OBJECT_CODECS: Final = (kinds.JSON, kinds.WAMP, kinds.MSGPACK)
 _ASTERISKS: Final = b"****"
 _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowError, RecursionError)
 
@@ -72,10 +74,12 @@ def decode_json(body: bytes, type: Any, strict: bool = True) -> Any:
 def encode_body(value: Any, codec: int) -> bytes:
     """Encode ``value`` with ``codec``. Raises ``BadBody`` if the value or the codec is not supported."""
     try:
+        if DATACLASSES_MODULE in sys.modules and codec in _OBJECT_CODECS:  # This spares other programs the call.
+            value = mask_dataclasses(value, keeps_bytes=codec == kinds.MSGPACK)
         if codec in (kinds.JSON, kinds.WAMP):
-            return encode_json(mask_dataclasses(value))
+            return encode_json(value)
         if codec == kinds.MSGPACK:
-            return encode_msgpack(mask_dataclasses(value, keeps_bytes=True))
+            return encode_msgpack(value)
         if codec == kinds.TEXT and isinstance(value, str):
             return value.encode()
         if codec == kinds.RAW and isinstance(value, (bytes, bytearray, memoryview)):
@@ -92,7 +96,7 @@ def refuse_masked_secrets(value: Any, body: bytes, codec: int = kinds.JSON) -> N
 
     This is for a value whose reader needs it whole. A secret that its model reveals or excludes is accepted.
     """
-    if codec not in (kinds.JSON, kinds.WAMP, kinds.MSGPACK) or _ASTERISKS not in body:
+    if codec not in _OBJECT_CODECS or _ASTERISKS not in body:
         return
     for secret in find_objects(value, is_secret_class, enters_models=True):
         mask = encode_body(secret, codec)
