@@ -276,6 +276,10 @@ class Jwt(Section, frozen=True, kw_only=True):
         Literal["any", "login", "subscription"],
         Meta(description="tokens that this entry accepts; subscription tokens are those with the claim `channel`"),
     ] = "any"
+    channel_spelling: Annotated[
+        Literal["relay", "centrifuge"],
+        Meta(description="how this issuer writes the claim `channel`: as `chat.team` or as `chat:team`"),
+    ] = "relay"
     issuer: Annotated[str, Meta(description="required value of the claim `iss`; empty: not checked")] = ""
     required_claims: Annotated[
         dict[str, str | bool | Annotated[tuple[str, ...], Meta(min_length=1)]],

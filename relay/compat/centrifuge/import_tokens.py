@@ -91,6 +91,7 @@ def _convert_claim_options(file: CentrifugoFile, section: str) -> Json:
         "leeway_s": 0,
         "require_expiry": False,
         "granted_channels_claims": ["channels", "subs"],
+        "channel_spelling": "centrifuge",
         "meta_claim": "meta",
     }
     for old_name, new_name in (("audience", "audience"), ("issuer", "issuer"), ("user_id_claim", "user_claim")):

@@ -23,6 +23,7 @@ from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, Denied, RelayError, Unauthenticated
 from relay.interfaces import IPeer
 from relay.wire.handshake import Hello
+from relay.wire.names import to_name
 
 Identify = Callable[[Hello, IPeer], Identity | Awaitable[Identity]]
 """Asks the authenticators about a hello. Raises ``RelayError``, either directly or from the awaitable."""
@@ -123,7 +124,7 @@ def _judge(
         # Other built-in authenticators know nothing of a token's signature. A plugin's identity has no source.
         may_check_tokens = not identity.source or identity.source.startswith("http:")
         if may_check_tokens and await _rejects_decoy(identity, identify, _make_decoy(hello, identity, purpose), peer):
-            channel = "" if claims is None else claims.channel
+            channel = "" if claims is None else to_name(claims.channel, ":")  # Such claims are Centrifuge's.
             return Verified(attrs.evolve(identity, channel=channel), purpose, _SEAL)
         if claims is not None:
             raise _unverified_error(identity, purpose)

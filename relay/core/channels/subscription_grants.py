@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant:
     """Check that ``token`` lets ``session`` subscribe to ``name``, and return the grant.
 
-    The ``channel`` claim is the name itself (``chat.1``) or its Centrifuge spelling (``chat:1``), never a pattern.
+    ``token.channel`` is one name in relay's spelling, never a pattern.
 
     Raises:
         Denied: If the token is for another realm, user, session or channel.
@@ -44,8 +44,11 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
     if names_another_session(token.client_claim, session.id):
         raise errors.Denied("the subscription token is for another session (its `client` claim); fetch a new token")
     if token.channel:
-        if names.is_pattern(name) or name not in (token.channel, names.to_name(token.channel, ":")):
-            raise errors.Denied(f"the subscription token is for the channel {token.channel}, not for {name}")
+        if names.is_pattern(name) or name != token.channel:
+            text = f"the subscription token is for the channel {token.channel}, not for {name}"
+            if name == names.to_name(token.channel, ":"):
+                text += "; if its issuer separates segments with colons, set channel_spelling of auth.jwt"
+            raise errors.Denied(text)
     elif guard := guard_of(session, name):
         raise errors.Denied(f"{name} needs approval ({guard}); use a token with a `channel` claim, or no token")
     elif not name.startswith("$"):

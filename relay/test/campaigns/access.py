@@ -8,6 +8,7 @@ from collections import Counter
 
 from relay.test.support.access.comparison import Disagreement, Search, run
 from relay.test.support.access.connect_proxy import ProxyMachine, ProxyNodes
+from relay.test.support.access.detours import DetourMachine, DetourNodes
 from relay.test.support.access.discovery import DiscoveryMachine, DiscoveryNodes
 from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
@@ -45,6 +46,7 @@ def parse_arguments():
     parser.add_argument("--tunnels", type=int, default=10, help="examples with the passwords of tunnels")
     parser.add_argument("--discovery", type=int, default=5, help="examples with lookups of services and workers")
     parser.add_argument("--providers", type=int, default=5, help="examples with rivals for one procedure")
+    parser.add_argument("--detours", type=int, default=3, help="examples with ways around a guard")
     parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
@@ -71,6 +73,7 @@ def plan_runs(topology, arguments):
         TunnelNodes: [(TunnelMachine, arguments.tunnels)],
         DiscoveryNodes: [(DiscoveryMachine, arguments.discovery)],
         ProviderNodes: [(ProviderMachine, arguments.providers)],
+        DetourNodes: [(DetourMachine, arguments.detours)],
         OperatedNodes: [(machine, arguments.operations) for machine in OPERATION_MACHINES],
     }
     if topology == "one":

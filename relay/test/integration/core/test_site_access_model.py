@@ -4,7 +4,8 @@ import sys
 from functools import partial
 from itertools import product
 
-from relay.test.support.access import providers
+from relay.test.support.access import detours, providers
+from relay.test.support.access.clients import RelayClient, WampClient
 from relay.test.support.access.comparison import run
 from relay.test.support.access.discovery import CONDITIONS, QUESTIONS, DiscoveryMachine, DiscoveryNodes, Situation
 from relay.test.support.access.guests import GuestMachine, GuestNodes
@@ -56,6 +57,10 @@ class RoomModelTests(ModelCase):
         machine.publish_beside_a_denial("chat.{room}", node=0)
         machine.publish_as_a_subscriber(node=0)
         machine.subscribe_to_user_channels("chat.{room}.*", node=0)
+        for is_named, is_private in product((False, True), repeat=2):
+            machine.reuse_a_name(is_named, is_private, node=0)
+        for ticket in (True, "row 1"):
+            machine.present_a_ticket(ticket, node=0)
         machine.teardown()
         run(RoomMachine, self.search, seed=1, examples=2, steps=6)
         self.assert_exercised("calling a room", "closing a room", "regaining a seat", "publishing in a room")
@@ -94,6 +99,27 @@ class ProviderModelTests(ModelCase):
         for lacks, protocol in product(("", *providers.CONDITIONS), providers.PROTOCOLS):
             machine.register_rival(providers.Rivalry(lacks, protocol, provider_node=0, rival_node=0))
         self.assert_exercised(providers.QUESTION)
+
+
+class DetourModelTests(ModelCase):
+    create_nodes = staticmethod(partial(detours.DetourNodes, "one", sys.executable))
+
+    def setUp(self):
+        """There are so few cases that trying each is quicker than drawing them."""
+        super().setUp()
+        self.machine = detours.DetourMachine(self.search)
+        self.addCleanup(self.machine.teardown)
+
+    def test_ways_around_guards(self):
+        for kind, may_call in product(("push", "pull"), (False, True)):
+            self.machine.address_a_standby(kind, may_call, node=0)
+        for pattern, protocol in product(detours.PATTERNS, (RelayClient, WampClient)):
+            self.machine.subscribe_under_rules(pattern, protocol, node=0)
+        for issuer, claim in product(detours.KEYS, detours.CHANNELS_BY_CLAIM):
+            self.machine.try_each_spelling(issuer, claim, node=0)
+        self.machine.repeat_a_signed_request(node=0)
+        self.machine.view_beside_a_denied_channel(node=0)
+        self.assert_exercised(*detours.QUESTIONS)
 
 
 class SiteModelTests(ModelCase):

@@ -175,7 +175,7 @@ const behaviours = {
     assert.equal(asked, 1);
     const short = await open({ token: token({ sub: "joe", exp: inSeconds(2) }), getToken });
     await until("a refresh", () => asked === 2);
-    const mine = (channel, more = {}) => token({ sub: "joe", channel, exp: inSeconds(3600), ...more });
+    const mine = (channel, more = {}) => token({ sub: "joe", channel: channel.replace(":", "."), exp: inSeconds(3600), ...more });
     await subscribe(client, "secret:js", { token: mine("secret:js") });
     let renewed = 0;
     const brief = async () => { renewed += 1; return mine("secret:brief", { exp: inSeconds(3) }); };

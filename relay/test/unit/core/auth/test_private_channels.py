@@ -50,11 +50,18 @@ class RelayProtocolTests(TokenCase):
             self.assertIn(b"cannot be used to log in", self.ask(self.eve, kind, body={"token": CHAT}).body)
 
     def test_opens_only_its_channel(self):
-        for claim in ("chat.1", "chat:1"):
-            self.succeeds(self.eve, kinds.SUBSCRIBE, "chat.1", {"token": token("eve", channel=claim)})
-        for name in ("chat.2", "chat.*", "**", "$group.g.chat.1"):
+        self.succeeds(self.eve, kinds.SUBSCRIBE, "chat.1", {"token": CHAT})
+        for name in ("chat.2", "chat%2E1", "chat.*", "**", "$group.g.chat.1"):
             self.assertIn("for the channel chat.1", self.denied(self.eve, kinds.SUBSCRIBE, name, {"token": CHAT}))
         self.denied(self.eve, kinds.SUBSCRIBE, "**", {"token": token("eve", channel="**")})
+
+    def test_issuer_decides_how_the_channel_is_spelled(self):
+        options = {"token": token("eve", channel="chat:1")}
+        self.assertIn("channel_spelling", self.denied(self.eve, kinds.SUBSCRIBE, "chat.1", options))
+        self.node.reload(jwt=issuer(channel_spelling="centrifuge"))
+        self.denied(self.eve, kinds.SUBSCRIBE, "chat:1", options)
+        self.denied(self.eve, kinds.SUBSCRIBE, "chat.1", {"token": CHAT})
+        self.succeeds(self.eve, kinds.SUBSCRIBE, "chat.1", options)
 
     def test_denial_says_what_is_wrong(self):
         for wrong, text in ((token("ann", channel="chat.1"), "another user"), (LOGIN, "no `channel` claim")):
@@ -183,6 +190,7 @@ class CentrifugeTests(TokenCase):
         self.assertEqual(list(client.welcome["subs"]), ["$chat:1"])
 
     def test_dollar_channel_has_its_namespaces_history(self):
+        self.node.reload(jwt=issuer(channel_spelling="centrifuge"))
         client = self.centrifuge.client(token=LOGIN)
         self.publish("%24chat.1")
         reply = client.ask(subscribe={"channel": "$chat:1", "token": token("eve", channel="$chat:1", jti="one")})

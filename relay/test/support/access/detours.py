@@ -1,0 +1,156 @@
+"""The manual's rules for the ways that might lead around a guard, and a machine that checks them.
+
+- An addressed message says if its sender may not call its name, so that the receiver runs no procedure for it.
+- A role's rules allow a pattern only if they allow every topic that it matches.
+- A subscription token opens one channel, whose spelling its issuer decides.
+- A signed request to an HTTP bridge is accepted once, on whichever node.
+- A view's cursor does not show how often a denied channel has changed.
+"""
+
+import base64
+import contextlib
+import hmac
+import http.client
+import json
+import secrets
+import time
+from datetime import UTC, datetime
+from urllib.parse import urlencode
+
+import jwt
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, rule
+
+from relay.test.support.access.clients import HOST, Login, RelayClient, WampClient
+from relay.test.support.access.comparison import Disagreement
+from relay.test.support.access.jobs import SECRET, JobNodes
+from relay.test.support.access.strategies import choice, numbers
+from relay.test.support.polling import TIMEOUT_S, wait_until
+
+QUESTIONS = ("procedure by an address", "pattern under rules", "spelling", "signed request")
+KEYS = {"relay": SECRET, "centrifuge": f"another {SECRET}"}
+CHANNELS_BY_CLAIM = {
+    "team.a": {"relay": "team.a", "centrifuge": "team%2Ea"},
+    "team:a": {"relay": "team:a", "centrifuge": "team.a"},
+}
+RULES = [{"uri": "", "match": "prefix", "allow": ["subscribe"]}, {"uri": "shop.staff", "match": "prefix"}]
+OPEN_PATTERNS = ("shop.news.*", "news.*.pay", "news.**")
+PATTERNS = (*OPEN_PATTERNS, "shop.*.pay", "*.staff.pay", "shop.**", "*.staff.**")
+BRIDGE = {"path": "/publish", "kind": "publisher", "key": "shop", "secret": SECRET, "permissions": {"publish": ["**"]}}
+
+
+class DetourNodes(JobNodes):
+    """Nodes with an issuer for each spelling, a role with rules, a signed bridge, and last values."""
+
+    def __init__(self, topology, python):
+        super().__init__(topology, python)
+        issuers = [
+            {"name": name, "algorithms": ["HS256"], "secret": key, "issuer": name, "channel_spelling": name}
+            for name, key in KEYS.items()
+        ]
+        role = {"name": "device", "rules": RULES}
+        issuers.append(issuers[0] | {"name": "devices", "issuer": "devices", "authrole": "device"})
+        for node in self._nodes:
+            node.config["auth"] = {"jwt": issuers, "procedures": {"roles": [role]}}
+            node.config["channels"] = [{"pattern": "values.*", "retained": True}]
+            for listener in node.config["listeners"]:
+                if {"http", "wamp"} <= set(listener.get("protocols", ("http", "wamp"))):
+                    listener["wamp"] = {"http_bridges": [BRIDGE]}
+
+
+class Receiver(RelayClient):
+    def __init__(self, name):
+        super().__init__(name)
+        self.addressed = []
+
+    def _decode(self, data):
+        frame = json.loads(data)
+        if frame["kind"] in ("push", "pull"):
+            self.addressed.append(frame)
+        super()._decode(data)
+
+    def send(self, kind, name, user):
+        self._send({"kind": kind, "seq": next(self._ids), "name": name, "user": user})
+
+    def cursor_of(self, pattern):
+        """Return the part of a new cursor that follows the view's own key."""
+        reply = self._request("last_values", pattern, {"view": 1, "open": True, "immediate": True})
+        return reply["body"]["cursor"].partition(".")[2]
+
+
+def sign(user, issuer="relay", **claims):
+    claims |= {"sub": user, "iss": issuer, "exp": time.time() + 3600}
+    return jwt.encode(claims, jwt.Key.load(KEYS.get(issuer, SECRET), "HS256"))
+
+
+class DetourMachine(RuleBasedStateMachine):
+    def __init__(self, search):
+        super().__init__()
+        self.search = search
+        self.nodes = search.nodes
+        self.nodes.start_once()
+        self.cleanup = contextlib.ExitStack()
+
+    def teardown(self):
+        self.cleanup.close()
+
+    def connect(self, node, protocol=Receiver, **claims):
+        client = protocol(secrets.token_hex(8))
+        self.cleanup.callback(client.disconnect)
+        assert client.log_in(self.nodes[node], Login(token=sign(client.name, **claims)))
+        return client
+
+    def compare(self, question, is_allowed, was_allowed, details):
+        answer = "allowed" if was_allowed else "refused"
+        self.search.counts[question, answer] += 1
+        if was_allowed != is_allowed:
+            raise Disagreement(f"{question} was wrongly {answer}", str(details))
+
+    @rule(kind=choice("push", "pull"), may_call=st.booleans(), node=numbers)
+    def address_a_standby(self, kind, may_call, node):
+        standby = self.connect(node, permissions={})
+        callable_names = [standby.name, "shop.refund"] if may_call else [standby.name]
+        sender = self.connect(node + 1, permissions={"push": ["**"], "call": callable_names})
+
+        def has_arrived():
+            sender.send(kind, "shop.refund", standby.name)  # The sender's node may not know of the standby yet.
+            standby.flush()
+            return standby.addressed
+
+        wait_until(has_arrived, "the message")
+        self.compare("procedure by an address", may_call, "lacks_call" not in standby.addressed[0], kind)
+
+    @rule(pattern=choice(*PATTERNS), protocol=choice(RelayClient, WampClient), node=numbers)
+    def subscribe_under_rules(self, pattern, protocol, node):
+        if protocol is RelayClient or "**" not in pattern:
+            client = self.connect(node, protocol, issuer="devices", permissions={"subscribe": ["**"]})
+            self.compare("pattern under rules", pattern in OPEN_PATTERNS, client.subscribe(pattern), pattern)
+
+    @rule(issuer=choice(*KEYS), claim=choice(*CHANNELS_BY_CLAIM), node=numbers)
+    def try_each_spelling(self, issuer, claim, node):
+        client = self.connect(node, permissions={})
+        token = sign(client.name, issuer, channel=claim)
+        for channel in ("team.a", "team:a", "team%2Ea"):
+            is_meant = channel == CHANNELS_BY_CLAIM[claim][issuer]
+            self.compare("spelling", is_meant, client.subscribe_with_token(channel, token), (issuer, claim, channel))
+
+    @rule(node=numbers)
+    def repeat_a_signed_request(self, node):
+        body = json.dumps({"topic": "news"})
+        timestamp = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+        query = {"key": BRIDGE["key"], "timestamp": timestamp, "seq": "1", "nonce": str(secrets.randbits(53))}
+        digest = hmac.digest(SECRET.encode(), ("".join(query.values()) + body).encode(), "sha256")
+        path = "/publish?" + urlencode(query | {"signature": base64.urlsafe_b64encode(digest)})
+        for repetition in range(3):
+            port = self.nodes[node + repetition].web
+            with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=TIMEOUT_S)) as connection:
+                connection.request("POST", path, body)
+                self.compare("signed request", repetition == 0, connection.getresponse().status == 200, repetition)
+
+    @rule(node=numbers)
+    def view_beside_a_denied_channel(self, node):
+        permissions = {"subscribe": ["values.*"], "deny": {"subscribe": ["values.hidden"]}}
+        before = self.connect(node, permissions=permissions).cursor_of("values.*")
+        self.nodes.operate("publish", "default", channel="values.hidden", text="1", retained=True)
+        after = self.connect(node, permissions=permissions).cursor_of("values.*")
+        self.compare("counting denied changes", False, before != after, (before, after))
