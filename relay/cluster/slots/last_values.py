@@ -19,11 +19,11 @@ from twisted.logger import Logger
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, split_by_size
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
+from relay.cluster.slots.supervision import REBUILDING
 from relay.core.last_values.copies import RETRY_S_MIN, TablePart, wait_for_deliveries
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces.records import LastValue
 from relay.interfaces.slot_commands import SetLastValues, ValueRow
-from relay.store.sqlite.replica.store import REBUILDING
 from relay.util.coroutines import defer_outcome, start_coroutine
 
 if TYPE_CHECKING:
