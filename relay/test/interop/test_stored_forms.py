@@ -11,7 +11,6 @@ from relay.test.support.generated_types import typed_values
 from relay.test.support.paths import ROOT
 from relay.test.support.releases import RELEASES, sources_of
 from relay.test.support.requirements import require
-from relay.wire.typed.pydantic_dataclasses import mask_dataclasses
 
 EXAMPLES = 60
 
@@ -50,6 +49,7 @@ for source, foreign_transfer in json.load(sys.stdin):
     encoded = [events.encode(module.value, codec) for codec in (None, "msgpack")]
     print(json.dumps({
         "stored": repr([bodies.body_of(module.value), encoded]),
+        "is masked": getattr(bodies, "mask_dataclasses", lambda value: value)(module.value) is not module.value,
         "saved": repr(transfer.saved),
         "transfer": packed,
         "own room": restore(runner, packed),
@@ -58,16 +58,16 @@ for source, foreign_transfer in json.load(sys.stdin):
 """
 
 
-def generate_examples():
-    examples = []
+def generate_sources():
+    sources = []
 
     @settings(max_examples=EXAMPLES, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
     @given(typed_values(without=["mixed union"]))
     def collect(example):
-        examples.append(example)
+        sources.append(example.source)
 
     collect()
-    return examples
+    return sources
 
 
 def run_in(checkout, sources, foreign_results=None):
@@ -86,14 +86,12 @@ def column(results, name):
 class StoredFormTests(SynchronousTestCase):
     def test_bytes_are_the_same_and_the_releases_rooms_are_restored(self):
         require("history")
-        examples = generate_examples()
-        sources = [example.source for example in examples]
+        sources = generate_sources()
         old = run_in(sources_of(RELEASES[-1]), sources)
         new = run_in(ROOT, sources, old)
 
-        for example, before, after in zip(examples, old, new, strict=True):
-            value = example.load().value
-            if mask_dataclasses(value) is value:  # The last release ignored the serializers of pydantic's dataclasses.
+        for before, after in zip(old, new, strict=True):
+            if not after["is masked"]:  # The last release ignored the serializers of pydantic's dataclasses.
                 self.assertEqual(after["stored"], before["stored"])
         self.assertEqual(column(new, "saved"), column(old, "saved"))
         self.assertEqual(column(new, "foreign room"), column(old, "own room"))

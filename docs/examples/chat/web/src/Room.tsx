@@ -9,7 +9,7 @@ export function Room({ room, user }: { room: string; user: string }) {
   const token = () => api<string>("POST", `rooms/${room}/token`);
   const { events, loading, hasMore, loadMore, error } = useHistory<Message>(channel, { token, pageSize: 20 });
   const { members } = usePresence(channel, { token });
-  const online = [...new Set(members.map((member) => member.user))].sort();
+  const online = [...new Set(members?.map((member) => member.user))].sort();
   return (
     <main className="room">
       <header>
