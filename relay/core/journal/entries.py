@@ -11,7 +11,8 @@ import msgspec
 from relay.errors import BadBody
 from relay.interfaces.records import Publication
 from relay.wire import kinds
-from relay.wire.binary import FIELD_SECTION_BYTES_MAX, HEADER_BYTES, decode_frame, encode_frame
+from relay.wire._originals import pack_original
+from relay.wire.binary import FIELD_SECTION_BYTES_MAX, HEADER_BYTES, encode_frame
 from relay.wire.message import Message
 from relay.wire.restricted_frames import decode_stored_event, restrict_frame
 
@@ -62,7 +63,7 @@ def encode_entry(event: Message, *, is_retained: bool, skips_publisher: bool) ->
         flags |= kinds.RETAINED
     if skips_publisher:
         flags |= kinds.NO_ECHO
-    frame = encode_frame(msgspec.structs.replace(event, flags=flags))
+    frame = encode_frame(pack_original(msgspec.structs.replace(event, flags=flags)))
     audience = event.get(kinds.AUDIENCE)
     if audience is None:
         return frame
@@ -71,7 +72,7 @@ def encode_entry(event: Message, *, is_retained: bool, skips_publisher: bool) ->
 
 def decode_entry(entry: Publication) -> Message:
     """Return the event in a journal entry, with the internal fields that a frame cannot hold."""
-    event = decode_frame(entry.frame)
+    event = decode_stored_event(entry.frame)
     if event.kind == _ENVELOPE:
         event = decode_stored_event(event.body)
     fields = event.fields or {}

@@ -150,6 +150,7 @@ PACKAGES_WITH_CODE = (
 """Public packages whose ``__init__.py`` exports names. Elsewhere that file holds only a docstring."""
 
 EXCEPTIONS = {
+    "relay.wire.typed.results.shapes is pure but imports uuid": "it needs only the class",
     "relay.admin.grpc.schema has a recursive closure in collect_structs": "it runs only to build the schema",
     "relay.cli.config_docs has a recursive closure in sections": "it runs only to generate the reference",
     "relay.core.sessions.admission has a recursive closure in drain": "it runs only when the node stops",

@@ -5,7 +5,9 @@ from types import SimpleNamespace
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.core.journal.entries import decode_entry, encode_entry
 from relay.core.last_values.base import decode_event, record_of
+from relay.interfaces.records import Publication
 from relay.protocols.websocket import frames_of
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.listener import MASK
@@ -13,6 +15,7 @@ from relay.test.support.fixtures.wamp import ROLES, WampClient, WampNode
 from relay.test.support.samples.wamp_codes import CALL, HELLO, PUBLISH, REGISTER, SUBSCRIBE, YIELD
 from relay.wire import kinds
 from relay.wire._originals import PACKED_BYTES_MAX, pack_original, unpack_original
+from relay.wire.audience import Audience
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.message import Message
 from relay.wire.websocket import BINARY, client_frame
@@ -106,6 +109,14 @@ class PackingTests(SynchronousTestCase):
 
     def test_length_that_a_client_has_set_is_ignored(self):
         self.assertEqual(self.carry({kinds.METADATA: {"relay.original-bytes": "2"}}), (b"body", {}))
+
+    def test_journal_ignores_a_length_that_a_client_has_set(self):
+        for audience in ({}, {kinds.AUDIENCE: Audience(lists=())}):
+            fields = {kinds.METADATA: {"relay.original-bytes": "99"}, **audience}
+            frame = encode_entry(
+                Message(kinds.EVENT, "t", b"whole", fields=fields), is_retained=False, skips_publisher=False
+            )
+            self.assertEqual(decode_entry(Publication(1, 0, 0, frame)).body, b"whole")
 
     def test_original_beyond_the_limit_is_left_out(self):
         self.assertEqual(self.carry({kinds.ORIGINAL: bytes(PACKED_BYTES_MAX)}), (b"body", {}))
