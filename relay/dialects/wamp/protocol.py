@@ -254,8 +254,10 @@ class WampProtocol(DialectProtocol, OversizeHandler):
             self.broker.event(shared, key, flags)
         elif kind == kinds.REPLY or kind == kinds.ERROR:
             self._send_response(shared)
+            self._confirm_soon()
         elif kind == kinds.PULL or kind == kinds.PUSH:
             self.dealer.send_invocation(shared)
+            self._confirm_soon()
         elif kind == kinds.CANCEL:
             self.dealer.interrupt(message.seq)
         elif kind == kinds.UNREGISTER:
@@ -491,6 +493,11 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         """Send a ping. The reply also confirms that everything before it has arrived."""
         if self.session_state is None or self.session_state.should_ping():
             self.write_ping()
+
+    def _confirm_soon(self) -> None:
+        """Ask for a pong at once, because the session cannot be resumed until one confirms the last frame."""
+        if self.session_state is not None:
+            self.ping()
 
     def write_ping(self) -> None:
         """Send a transport-level ping."""

@@ -78,6 +78,10 @@ class ResumeTests(SynchronousTestCase):
         self.assertFalse(self.reconnect().welcome["resumed"])
         self.assertEqual(self.two.receive()[0][4], "wamp.error.canceled")
 
+    def test_response_is_followed_by_a_ping_that_can_confirm_it(self) -> None:
+        self.one.subscribe("x")
+        self.assertEqual(self.one.pings, 1)
+
     def test_result_that_comes_during_the_outage_is_delivered(self) -> None:
         self.two.register("p")
         self.one.send(CALL, 5, {}, "p")
