@@ -72,10 +72,15 @@ def has_expired(message: Message, now: float) -> bool:
     return bool(message.get(kinds.WORTH_UNTIL, math.inf) <= now)
 
 
-def with_remaining_ttl(message: Message, now: float) -> Message:
-    """Return a buffered message with what is left of its ``ttl_ms``, which another node will count from its arrival."""
-    until_s = message.get(kinds.WORTH_UNTIL)
-    if until_s is None:
+def with_remaining_ttl(message: Message, now: float, unix_s: float) -> Message:
+    """Return a buffered message with what is left of its ``ttl_ms``, which another node will count from its arrival.
+
+    One that has expired gets the least time, which is 1 ms.
+    """
+    remaining_s = min(
+        message.get(kinds.WORTH_UNTIL, math.inf) - now, message.get(kinds.ENDS_AT, math.inf) / 1000 - unix_s
+    )
+    if remaining_s == math.inf:
         return message
-    fields = {**(message.fields or {}), kinds.TTL_MS: max(1, int((until_s - now) * 1000))}
+    fields = {**(message.fields or {}), kinds.TTL_MS: max(1, int(remaining_s * 1000))}
     return msgspec.structs.replace(message, fields=fields)

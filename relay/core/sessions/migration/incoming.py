@@ -270,7 +270,7 @@ class IncomingMigration:
         return session
 
     def _on_chunk(self, reply: Message) -> None:
-        self._transferred.extend(messages.unpack(reply.body, self._hub.clock.seconds()))
+        self._transferred.extend(messages.unpack(reply.body, self._hub.clock.seconds(), self._hub.unix_time()))
         self._try_complete()
 
     def _on_final_state(self, reply: Message) -> None:

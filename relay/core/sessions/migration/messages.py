@@ -255,14 +255,14 @@ def read(message: Message, type_: Any) -> Any:
     return msgspec.json.decode(message.body, type=type_)
 
 
-def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
+def pack(messages: Iterable[Message], now_s: float, unix_s: float) -> Iterator[bytes]:
     """Encode messages as chunks of length-prefixed frames. A dropped message becomes an empty frame.
 
-    ``now_s`` is the current time on the clock used for message expiry (``WORTH_UNTIL``).
+    ``now_s`` is the current time on the clock of ``WORTH_UNTIL``, and ``unix_s`` on that of ``ENDS_AT``.
     """
     chunk = bytearray()
     for message in messages:
-        frame = b"" if message is PLACEHOLDER else encode_frame(with_remaining_ttl(message, now_s))
+        frame = b"" if message is PLACEHOLDER else encode_frame(with_remaining_ttl(message, now_s, unix_s))
         chunk += _HEADER.pack(len(frame), encode_case(message)) + frame
         if len(chunk) >= CHUNK_BYTES:
             yield bytes(chunk)
@@ -271,7 +271,7 @@ def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
         yield bytes(chunk)
 
 
-def unpack(chunk: bytes, now_s: float) -> Iterator[Message]:
+def unpack(chunk: bytes, now_s: float, unix_s: float) -> Iterator[Message]:
     """Decode a chunk produced by ``pack``, converting TTLs back to local expiry times."""
     end = 0
     while end < len(chunk):
@@ -281,5 +281,8 @@ def unpack(chunk: bytes, now_s: float) -> Iterator[Message]:
         message = decode_frame(chunk, start, end) if length else PLACEHOLDER
         restore_case(message, error_case)
         if message.fields is not None and kinds.TTL_MS in message.fields and message.kind != kinds.PULL:
-            message.fields[kinds.WORTH_UNTIL] = now_s + message.fields[kinds.TTL_MS] / 1000
+            ttl_ms = message.fields[kinds.TTL_MS]
+            message.fields[kinds.WORTH_UNTIL] = now_s + ttl_ms / 1000
+            if message.kind == kinds.EVENT:
+                message.fields[kinds.ENDS_AT] = int(unix_s * 1000) + ttl_ms - 1  # An expired one stays expired.
         yield message

@@ -124,7 +124,8 @@ class OutgoingMigration:
     def intercept_send(self, message: Message) -> bool:
         """Forward a message to the new node if the session has already left."""
         if self.departed:
-            chunk = next(messages.pack((message,), self._migrations.hub.clock.seconds()))
+            hub = self._migrations.hub
+            chunk = next(messages.pack((message,), hub.clock.seconds(), hub.unix_time()))
             self._reply(messages.step(messages.LATE, chunk))
         return self.departed
 
@@ -327,7 +328,7 @@ class OutgoingMigration:
         migrations.departed.setdefault(session.id, {})[self.name] = self
 
         self._reply(messages.step(messages.LEFT, final_state))
-        self._send_buffer(messages.pack(buffered, migrations.hub.clock.seconds()))
+        self._send_buffer(messages.pack(buffered, migrations.hub.clock.seconds(), migrations.hub.unix_time()))
         migrations.departures.end(self._ticket)
         self._send_clear()
         self._finish_when_idle()

@@ -98,7 +98,7 @@ class PreviousNode:
         session = self.session
         if session is None or session.ended:
             return
-        for message in unpack(reply.body, session.hub.clock.seconds()):
+        for message in unpack(reply.body, session.hub.clock.seconds(), session.hub.unix_time()):
             if self._router.queues.proxy is not None and message.get(kinds.QUEUE) is not None:
                 continue  # the queue's leader knows that the session lacks it, and redelivers it
             finished: PendingCall | None = None

@@ -16,5 +16,5 @@ class ErrorCaseTests(SynchronousTestCase):
 
     def test_buffered_error_keeps_its_case_when_its_session_migrates(self):
         errors = [error_message(AllProvidersDeclined(), 1), error_message(NoProvider(), 2)]
-        (chunk,) = pack(errors, 0)
-        self.assertEqual([error.fields for error in unpack(chunk, 0)], [error.fields for error in errors])
+        (chunk,) = pack(errors, 0, 0)
+        self.assertEqual([error.fields for error in unpack(chunk, 0, 0)], [error.fields for error in errors])

@@ -10,7 +10,7 @@ from relay.cluster.slots.manager import SlotGroup
 from relay.cluster.slots.sessions import SlotSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.wills.confirmations import WAIT_S_MAX
-from relay.dialects.mqtt.codec import SESSION_EXPIRY
+from relay.dialects.mqtt.codec import EXPIRY, SESSION_EXPIRY
 from relay.dialects.wamp.codes import CALL, EVENT, RESULT, SUBSCRIBE
 from relay.errors import Full, Unavailable
 from relay.store.sqlite.replica.sessions import ReplicaSessions
@@ -225,6 +225,22 @@ class SessionTests(StoredSessionCase):
         packets = self.all.until(client.receive)
         self.assertNotIn((CONNACK, 0, 0), [packet[:3] for packet in packets])
         self.assertTrue(client.ended)
+
+
+class ExpiryTests(StoredSessionCase):
+    def test_messages_keep_their_expiry_when_the_client_returns_to_another_node(self):
+        self.begin()
+        login = {"level": V5, "clean": False, "properties": {SESSION_EXPIRY: 3600}}
+        ann = self.connected(1, "ann", **login)
+        self.exchange(ann, subscribe(1, "t", options=1, level=V5))
+        ann.lose()
+        dora = self.connected(2, "dora", level=V5)
+        for expiry_s in (1, 10):
+            self.exchange(dora, publish("t", b"%d" % expiry_s, 1, expiry_s, level=V5, properties={EXPIRY: expiry_s}))
+        self.all.run(2)
+
+        (packet,) = self.connected(3, "ann", **login).inbox
+        self.assertEqual((packet.payload, packet.properties[EXPIRY]), (b"10", 8))
 
 
 class JoiningTests(StoredSessionCase):
