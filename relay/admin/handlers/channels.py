@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers._retained import RetainedValues
 from relay.admin.handlers.bodies import describe_body
@@ -37,11 +38,13 @@ from relay.admin.schema.channels import (
 )
 from relay.core.authorization import is_allowed, require
 from relay.core.channels.memberships import SessionSubscription
+from relay.core.permissions import covers
 from relay.core.sessions.internal_session import SEQ
 from relay.errors import Denied
 from relay.wire import kinds, names
 from relay.wire.handshake import HistoryEnd, HistoryOptions, Members, PresenceOptions, read, write
 from relay.wire.message import Message
+from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.core.channels.memberships import Memberships
@@ -248,6 +251,8 @@ class ChannelOperations:
         unsubscribe = partial(self._unsubscribe_sessions, request, caller)
         if request.session or request.keep_tokens or self._revoke_tokens is None:
             return Removed(sessions=unsubscribe())
+        if is_pattern(request.channel.rpartition(".")[0]):
+            raise errors.BadName("to revoke tokens, a pattern may have a wildcard only at its end; or set keep_tokens")
         return await self._revoke_tokens(request, caller, unsubscribe)
 
     def _unsubscribe_sessions(self, request: Remove, caller: Caller) -> int:
@@ -259,5 +264,11 @@ class ChannelOperations:
         removed = 0
         for session in sessions:
             if request.session in ("", session.id):
-                removed += self._router.channels.revoke(session, request.channel, reason)
+                matching = [name for name in session.subscriptions if _is_removed_with(request.channel, name)]
+                ended = [self._router.channels.revoke(session, name, reason) for name in {request.channel, *matching}]
+                removed += any(ended)
         return removed
+
+
+def _is_removed_with(pattern: str, name: str) -> bool:
+    return not name.startswith("$") and covers(pattern, name)

@@ -30,6 +30,7 @@ from relay.core.auth.revocations import has_token
 from relay.errors import LimitExceeded, NotFound, RelayError, Unauthenticated, Unavailable
 from relay.util.coroutines import start_coroutine
 from relay.util.log_throttle import LogThrottle
+from relay.wire.names import matches
 
 if TYPE_CHECKING:
     from relay.core.auth.revocations import Revocations
@@ -206,7 +207,7 @@ class RevocationSync:
             if not channel:
                 tokens.append(session.identity)
             for name, grant in (session.grants or {}).items():
-                if grant.token is not None and channel in ("", name):
+                if grant.token is not None and (not channel or matches(channel, name)):
                     tokens.append(grant.token)
 
         # relay has checked only the issue time of a JSON Web Token. Any other could lock the user out for long.

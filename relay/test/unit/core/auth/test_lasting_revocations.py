@@ -15,7 +15,7 @@ from relay.core.auth import revocation_entries
 from relay.core.auth.revocation_catch_up import LOGIN_WAIT_S, RETRY_S, RevocationCatchUp
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocation_sync import WRITES_MAX
-from relay.errors import BadBody, Denied, Unavailable
+from relay.errors import BadBody, BadName, Denied, Unavailable
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer, token
@@ -122,8 +122,8 @@ class UserTests(NodeCase):
 
 
 class RemovalTests(NodeCase):
-    def remove(self, **fields):
-        return self.node.ask("channel.remove", channel="team", user="ann", **fields)
+    def remove(self, channel="team", **fields):
+        return self.node.ask("channel.remove", channel=channel, user="ann", **fields)
 
     def test_earlier_token_is_refused_even_after_a_restart(self):
         old = self.sign("ann", channel="team")
@@ -160,6 +160,18 @@ class RemovalTests(NodeCase):
     def test_token_without_an_issue_time_is_refused(self):
         self.remove()
         self.assertFalse(self.subscribes("ann", "team", token("ann", channel="team")))
+
+    def test_pattern_removes_the_user_from_its_channels(self):
+        for pattern, is_deep in (("team.*", False), ("team.**", True)):
+            self.setUp()
+            tokens = {name: self.sign("ann", channel=name) for name in ("team.a", "team.a.b", "team")}
+            self.assertTrue(self.subscribes("ann", "team.a", tokens["team.a"]))
+            self.assertEqual(self.remove(channel=pattern).sessions, 1)
+            admitted = [self.subscribes("ann", name, old) for name, old in tokens.items()]
+            self.assertEqual(admitted, [False, not is_deep, True])
+
+    def test_pattern_that_cannot_revoke_tokens_is_refused(self):
+        self.assertRaises(BadName, self.remove, channel="*.chat")
 
     def test_tokens_can_be_kept(self):
         old = self.sign("ann", channel="team")
