@@ -159,6 +159,15 @@ class RecordedReasonTests(RestartCase):
         self.log_in()
         self.assert_continues_with()
 
+    def test_expiry_of_a_subscription_is_reported(self):
+        for is_restarted in (False, True):
+            self.setUp()
+            self.store_session("private/1", expires_in_s=100)
+            if is_restarted:
+                self.restart(at=101)
+            self.core.pass_time(101)
+            self.assertEqual(self.core.hub.losses.counts["forbidden"], 1)
+
     def test_restored_approval_ends_with_the_permission(self):
         self.store_session("private/1", expires_in_s=100)
         self.restart()
