@@ -455,11 +455,18 @@ class Model:
         return as_subscriber or permissions.lists(name, "presence")
 
     def subscribe_to_filter(self, session, pattern):
-        """Subscribe to as much of an MQTT filter as the session may read (mqtt.md)."""
-        permitted = self._permissions(session).patterns("subscribe")
+        """Subscribe to as much of an MQTT filter as the session may read, unless that omits topics (mqtt.md)."""
+        permissions = self._permissions(session)
+        permitted = permissions.patterns("subscribe")
         parts = [pattern] if any_covers(permitted, pattern) else [part for part in permitted if covers(pattern, part)]
-        results = [self.subscribe(session, part) for part in parts]
-        return any(results)
+        parts = [part for part in parts if not any_covers(permissions.patterns("deny", "subscribe"), part)]
+
+        before = dict(session.subscriptions)
+        refused = [part for part in parts if not self.subscribe(session, part)]
+        if any(map(is_pattern, refused)):
+            session.subscriptions = before
+            return False
+        return len(refused) < len(parts)
 
     def may_share(self, session, name):
         """Return whether the session may join a shared subscription, for which its other subscriptions do not count."""
