@@ -33,6 +33,7 @@ class Device:
         acknowledged: The numbers for which PUBACK or PUBREC has arrived.
         out: The packets to retransmit after a reconnect, by packet ID.
         sessions_lost: How often the server no longer had the session.
+        on_subscribed: Is called for each SUBACK.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class Device:
         self.out: dict[int, bytes] = {}
         self.sessions_lost = 0
         self.connection_count = 0
+        self.on_subscribed: Callable[[], None] = lambda: None
         self._dial = dial
         self._connect = connect(name, V3, clean=clean, **login)
         filters = {filter_: qos, **(more_filters or {})} if filter_ else {}
@@ -149,5 +151,6 @@ class Device:
             self._write(ack(PUBCOMP, id_))
         elif first == SUBACK:
             topic_filter, qos = self._unconfirmed.pop(id_)
+            self.on_subscribed()
             is_lowered = topic_filter.startswith("$share/") and packet[2] == 1  # A shared store grants no more.
             assert packet[2] == qos or is_lowered, f"the subscription of {self.name} was answered with {packet[2]}"

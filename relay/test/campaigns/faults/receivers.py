@@ -87,8 +87,13 @@ class Receivers(Workload):
                 receiver.tell()  # The end of its session is a clean client's notice.
             return self.dial_mqtt(next(sites))
 
+        def subscribed() -> None:
+            if device.connection_count > 1:
+                receiver.tell()  # Its new subscription is owed nothing that was sent before it was confirmed.
+
         name = f"{self._tag}-{name}"
         device = Device(name, dial, topic_filter, clean=not receiver.is_promised, qos=1)
+        device.on_subscribed = subscribed
         self._devices.append((device, receiver))
         connection = self.spawn(device.run())
         if receiver.is_promised:
