@@ -184,6 +184,8 @@ class LogoutTests(EndedTokenCase):
             await app.observer.publish(app.name, token_count)
             app.go_online()
             await app.until(lambda sent=token_count: sent in app.events["event"] or app.events["ended"])
+            # The login may read the history, so the event can arrive before the subscription is back.
+            await app.until(lambda count=token_count: app.channel_tokens.issued >= count or app.events["ended"])
             self.assertEqual((app.events["ended"], app.channel_tokens.issued), ([], token_count))
 
     @in_clients(*ALL)
