@@ -80,6 +80,9 @@ class RevocationSync:
             requests.observe_peers(on_ready=self._queue_whole_list, on_lost=lambda peer: self._unsent.pop(peer, None))
             for peer in requests.peers():
                 self._queue_whole_list(peer)
+        else:
+            # A peer with a store of its own gets no list from here, and must not wait for one.
+            requests.register(SEND_MISSING, None, lambda _: True)
 
     # --- new revocations ----------------------------------------------------------------------------------------------
 
