@@ -92,7 +92,7 @@ class RejoinTests(SynchronousTestCase):
             self.check_pattern_catches_up_on_a_known_channel,
             self.check_pattern_gets_a_new_channel,
             self.check_pattern_subscriber_is_told_of_a_loss,
-            self.check_stored_session_is_told_of_a_loss,
+            self.check_stored_session_gets_what_the_history_has_trimmed,
             self.check_watcher_learns_what_it_missed,
             self.check_logins_are_refused_but_sessions_stay,
             self.check_node_without_links_gives_up_its_queues,
@@ -187,7 +187,7 @@ class RejoinTests(SynchronousTestCase):
             await healthy.publish("b.small.old", "b" * 1200)
         await assert_receives(values, ["b" * 1200])
 
-    async def check_stored_session_is_told_of_a_loss(self, victim, healthy):
+    async def check_stored_session_gets_what_the_history_has_trimmed(self, victim, healthy):
         with await victim.mqtt_client("meter", clean=False) as device:
             device.request(mqtt.subscribe(1, "c/kept/1", options=1))
             device.disconnect()
@@ -196,7 +196,10 @@ class RejoinTests(SynchronousTestCase):
             await healthy.publish("c.kept.1", 1, 2, 3, 4)
         await until(lambda: 4 in witness)
         await until(lambda: is_ready(victim))
-        self.assertFalse((await victim.mqtt_client("meter", clean=False)).session_present)
+        with await victim.mqtt_client("meter", clean=False) as device:
+            self.assertTrue(device.session_present)
+            payloads = await asyncio.to_thread(lambda: [device.receive().payload for _ in range(4)])
+        self.assertEqual(payloads, [b"1", b"2", b"3", b"4"])
 
     async def check_watcher_learns_what_it_missed(self, victim, healthy):
         user = new_user()
