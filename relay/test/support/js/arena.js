@@ -16,7 +16,7 @@ for (const before of states) for (const after of states) draw(canvas, { before, 
 // A state may have any keys, and an update may arrive late or refer to an unknown base.
 const handlers = {};
 const seat = { room: "r", member: "m" };
-const still = { state: "open", session: "s", onPush: (name, handler) => (handlers[name] = handler), call: async () => seat, push: async () => {}, addEventListener() {}, _warnings: { checkOptions() {} } };
+const still = { state: "open", session: "s", onPush: (name, handler) => (handlers[name] = handler), call: async () => seat, push: async () => {}, addEventListener() {}, _warnings: { checkOptions() {} }, _sender: { releaseChannels() {} } };
 const tell = (text) => handlers["$room.state"]({ value: { ...seat, ...JSON.parse(text) } });
 const joining = new Rooms(still).join("r");
 tell('{"tick":1,"time":1,"state":{"a":{"b":1,"c":2}}}');
