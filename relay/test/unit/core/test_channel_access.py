@@ -295,13 +295,13 @@ class MqttWildcardTests(ChannelAccessCase):
         self.device = MqttNode(core=self.core).connected(user="ann", password=password)
         return self.device.exchange(subscribe(1, "#"))
 
-    def test_order_of_the_permissions_does_not_matter(self):
+    def test_guarded_part_refuses_the_filter_in_any_order(self):
         for permitted in (("private.*", "room.*"), ("room.*", "private.*")):
-            self.assertEqual(self.subscribe_to_everything(*permitted), [(SUBACK, 1, 0)])
+            self.assertEqual(self.subscribe_to_everything(*permitted), [(SUBACK, 1, 0x80)])
             bob = self.connect("bob")
             bob.send(kinds.PUBLISH, "private.1")
             bob.send(kinds.PUBLISH, "room.1")
-            self.assertEqual([packet.topic for packet in self.device.receive()], ["room/1"])
+            self.assertEqual(self.device.receive(), [])
 
     def test_filter_is_refused_if_every_part_is(self):
         self.assertEqual(self.subscribe_to_everything("private.*", "*.1"), [(SUBACK, 1, 0x80)])

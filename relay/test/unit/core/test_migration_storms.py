@@ -11,6 +11,7 @@ from relay.core.internode.round_trips import SharedRequest
 from relay.core.presence.members import member_of
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, MigrationBacklog, MigrationLimit
+from relay.internode import interest_announcer
 from relay.internode.remote_presence import HOLD_S, with_encoded_info
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
@@ -282,6 +283,7 @@ class UnheldMemberTests(RaceTestCase):
         self.assertEqual(presence_events(self.eve), ["left", "left old", "vacated", "occupied", "joined old"])
 
     def test_stale_list_of_an_arriving_watcher_does_not_reach_the_others(self):
+        self.patch(interest_announcer, "PATIENT_WAIT_S", 0.2)  # The subscription is confirmed without the slow node.
         self.ask(self.eve, kinds.SUBSCRIBE, "room.a", {"info": "gone"})
         self.ask(self.ann.client, kinds.SUBSCRIBE, "room.a", {"presence": True})
         self.all.settle(0.5)

@@ -6,6 +6,7 @@ from unittest import mock
 
 import msgspec
 
+from relay.internode import interest_announcer
 from relay.test.support.clusters.migration import RaceTestCase
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
@@ -33,6 +34,7 @@ class StalledTests(RaceTestCase):
         return mock.patch.object(self.all.transports[node], "waiting_bytes", lambda *_: waiting)
 
     def test_late_member_list_is_reported_as_joins(self):
+        self.patch(interest_announcer, "PATIENT_WAIT_S", 0.2)  # The subscription is confirmed without the slow node.
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
         self.ask(self.eve, kinds.SUBSCRIBE, "room", WATCHED)
         self.eve.send(kinds.UNSUBSCRIBE, "room")
