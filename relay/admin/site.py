@@ -92,6 +92,8 @@ SITE_LOGIN: Final = b"export const SITE_LOGIN = false;"
 """The line of the console's api.js that says whether it uses the login of the application's site."""
 _COMMENT: Final = re.compile(rb"^ */\*\*.*?\*/|^ *// [^\n]*|/\*\* @[^\n]*?\*/ ?", re.MULTILINE | re.DOTALL)
 """Matches a comment that starts a line, and a type's annotation within one."""
+_LAST_COMMENT: Final = re.compile(rb'(?<=[;,{]) // [^"`]*$')
+"""Matches a comment after a statement. No string ends in it, so it is not part of one."""
 
 
 def shrink_script(script: bytes) -> bytes:
@@ -100,7 +102,7 @@ def shrink_script(script: bytes) -> bytes:
     lines = script.split(b"\n")
     if any(line.count(b"`") % 2 for line in lines):
         return script  # In a template literal that spans lines, the indentation is part of the text.
-    return b"\n".join(line.lstrip(b" ") for line in lines)
+    return b"\n".join(_LAST_COMMENT.sub(b"", line.lstrip(b" ")) for line in lines)
 
 
 @functools.lru_cache(maxsize=4 * len(STATIC))  # Listeners with the same settings share the work and the memory.
