@@ -20,8 +20,8 @@ import msgspec
 from msgspec import Raw
 
 from relay import errors
-from relay.compat.crossbar.used_signatures import Signature, UsedSignatures
 from relay.core.auth.grant import check_permit, secret_text
+from relay.core.auth.used_signatures import Signature, UsedSignatures
 from relay.core.authorization import AccessRequest, authorize
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for

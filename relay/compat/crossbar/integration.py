@@ -28,7 +28,7 @@ class CrossbarIntegration(BuiltinIntegration):
         return check_bridges(listener, path)
 
     def services(self, config: Config) -> Iterable[type[NodeService]]:
-        from relay.compat.crossbar.service import HttpBridgeService
+        from relay.node.signatures import HttpBridgeService
 
         yield HttpBridgeService
 
@@ -36,8 +36,8 @@ class CrossbarIntegration(BuiltinIntegration):
         if not listener.wamp.http_bridges:
             return ()
         from relay.compat.crossbar.http_bridge import HttpBridgeEndpoint
-        from relay.compat.crossbar.service import HttpBridgeService
         from relay.node.core import CoreService
+        from relay.node.signatures import HttpBridgeService
 
         core = node[CoreService]
         signatures = node[HttpBridgeService].signatures

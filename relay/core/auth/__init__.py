@@ -19,6 +19,7 @@ cookies                 remembers the logins of WAMP clients by cookie
 uri_rules               finds the rule of a role that decides about a URI
 grant                   validates an issuer's claims and builds an ``Identity``
 sources                 which configuration entry vouches for an identity
+used_signatures         keeps a signed HTTP request from being accepted twice
 revocation_catch_up     makes logins wait until a starting process has the list
 revocations             the list of revoked tokens and logouts
 revocation_entries      the format of its entries

@@ -6,9 +6,9 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.compat.crossbar.http_bridge import HttpBridgeEndpoint
-from relay.compat.crossbar.used_signatures import UsedSignatures
 from relay.config.auth import Permit
 from relay.config.wamp import HttpBridge, Wamp
+from relay.core.auth.used_signatures import UsedSignatures
 from relay.http.message import HttpError
 from relay.test.support.fixtures.listener import request_head
 from relay.test.support.fixtures.wamp import WampNode

@@ -3,8 +3,8 @@
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.compat.crossbar import used_signatures
-from relay.compat.crossbar.used_signatures import Signature, UsedSignatures
+from relay.core.auth import used_signatures
+from relay.core.auth.used_signatures import Signature, UsedSignatures
 from relay.test.support.clusters.message_cluster import MessageCluster
 
 

@@ -7,9 +7,9 @@ import json
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.compat.crossbar.http_bridge import RECEIVER_OPTIONS, HttpBridgeEndpoint
-from relay.compat.crossbar.used_signatures import UsedSignatures
 from relay.config.auth import Permit
 from relay.config.wamp import HttpBridge, Wamp
+from relay.core.auth.used_signatures import UsedSignatures
 from relay.core.sessions.stored.persistence import CORE_PART
 from relay.core.sessions.wills.stored import create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession

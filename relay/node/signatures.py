@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relay.compat.crossbar.used_signatures import UsedSignatures
+from relay.core.auth.used_signatures import UsedSignatures
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 
