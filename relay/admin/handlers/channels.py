@@ -38,13 +38,12 @@ from relay.admin.schema.channels import (
 )
 from relay.core.authorization import is_allowed, require
 from relay.core.channels.memberships import SessionSubscription
-from relay.core.permissions import covers
 from relay.core.sessions.internal_session import SEQ
 from relay.errors import Denied
 from relay.wire import kinds, names
 from relay.wire.handshake import HistoryEnd, HistoryOptions, Members, PresenceOptions, read, write
 from relay.wire.message import Message
-from relay.wire.names import is_pattern
+from relay.wire.names import is_pattern, matches
 
 if TYPE_CHECKING:
     from relay.core.channels.memberships import Memberships
@@ -271,4 +270,4 @@ class ChannelOperations:
 
 
 def _is_removed_with(pattern: str, name: str) -> bool:
-    return not name.startswith("$") and covers(pattern, name)
+    return not name.startswith("$") and not is_pattern(name) and matches(pattern, name)
