@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -124,6 +124,12 @@ class JournalCursor:
             self.reader.unfollow(name)
         self.names = set()
         self.reader.remove(self)
+
+
+def parts_starting_at(position: Position, names: Iterable[str]) -> dict[str, bytes]:
+    """Return the parts of a stored session that is owed the entries of ``names`` after ``position``."""
+    start_offsets = dict.fromkeys(names, position.offset)
+    return {POSITION_PART: msgspec.msgpack.encode(position), STARTS_PART: msgspec.msgpack.encode(start_offsets)}
 
 
 def gets_from_journal(session: Session, event: Message) -> bool:

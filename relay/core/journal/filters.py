@@ -13,7 +13,7 @@ The table also has a row for each shared subscription with a queue (``relay.core
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -191,8 +191,7 @@ class JournalFilters:
         writes = []
         for needed in list(islice(self._unregistered, WRITES_MAX)):
             if not self._use_existing_row(needed):
-                candidates = _covering_rows(needed)
-                row = candidates[min(len(self._rows) // ROWS_PER_WIDTH, len(candidates) - 1)]
+                row = _new_row(needed, len(self._rows))
                 writes.append(Deferred.fromCoroutine(self._write_row(row, msgspec.json.encode(row))))
 
         def written(successes: list[bool]) -> None:
@@ -207,7 +206,7 @@ class JournalFilters:
         """Store a row, or delete it if ``value`` is None. Return whether that succeeded."""
         assert self._hub.shared_tables is not None
         try:
-            await self._hub.shared_tables.put(TABLE, "\n".join(row), value)
+            await self._hub.shared_tables.put(TABLE, row_name(row), value)
         except RelayError as error:
             if self._log_throttle.check("write") is not None:
                 log.warn("the filters of persistent sessions could not be stored; retrying: {error}", error=str(error))
@@ -258,6 +257,26 @@ class JournalFilters:
                 needed = await requests.call(peer, FIND_NEEDED, rows[start : start + ROWS_PER_REQUEST], list[Filter])
                 unneeded.difference_update(needed)
         return unneeded
+
+
+def row_name(row: Filter) -> str:
+    """Return the name of a row in the shared table. Its value is the row as JSON."""
+    return "\n".join(row)
+
+
+def rows_for(filters: Iterable[Filter]) -> set[Filter]:
+    """Return the rows that an empty table needs for ``filters``."""
+    rows: set[Filter] = set()
+    for needed in filters:
+        if rows.isdisjoint(_covering_rows(needed)):
+            rows.add(_new_row(needed, len(rows)))
+    return rows
+
+
+def _new_row(needed: Filter, row_count: int) -> Filter:
+    """Return the row to add for a filter, to a table of ``row_count`` rows."""
+    candidates = _covering_rows(needed)
+    return candidates[min(row_count // ROWS_PER_WIDTH, len(candidates) - 1)]
 
 
 def _is_group(row: Filter) -> bool:

@@ -181,11 +181,7 @@ class JournalReader:
         return page
 
     async def _find_end(self) -> None:
-        page = await self._read_page(backwards=True, limit=1)
-        if page.publications:
-            self.position = position_of(page.epoch, page.publications[0])
-        else:
-            self.position = _end_of_empty_page(page)
+        self.position = end_of_journal(await self._read_page(backwards=True, limit=1))
         self._start_subscriptions()
 
     async def _read_after(self, start: Position) -> None:
@@ -342,6 +338,11 @@ class JournalReader:
                     successors[remaining.pop()] = position_of(page.epoch, entry)
                 before = entry.offset
         return successors
+
+
+def end_of_journal(page: HistoryResult) -> Position:
+    """Return the position after the last entry, given a page that was read backwards from the end."""
+    return position_of(page.epoch, page.publications[0]) if page.publications else _end_of_empty_page(page)
 
 
 def is_in_epoch(position: Position, epoch: str) -> bool:

@@ -22,10 +22,14 @@ from relay.config import Config
 from relay.config.key_groups import KeyGroup
 from relay.core.auth.revocation_entries import decode_revocation
 from relay.core.auth.revocation_sync import TABLE as REVOKED
+from relay.core.journal.cursor import parts_starting_at
+from relay.core.journal.entries import JOURNAL_REALM, Position, journal_channel
+from relay.core.journal.filters import TABLE as FILTERS
+from relay.core.journal.filters import Filter, row_name, rows_for
+from relay.core.journal.reader import end_of_journal
 from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
 from relay.core.queues.schedules import LATE_S
 from relay.core.queues.tracking.renumbering import MovedJobs
-from relay.core.sessions.stored.owed_events import parts_owed_since
 from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.errors import ConfigError, Full, NotFound, Unavailable
 from relay.interfaces.backup_records import KeyRecord, QueueRecord
@@ -37,7 +41,6 @@ from relay.interfaces.records import (
     Publication,
     QueuePut,
     QueueSettlement,
-    SessionChange,
     StoredSession,
 )
 from relay.keys.key_quota import with_shared_space
@@ -98,7 +101,8 @@ class DataMove:
         self._roster.poller.start()
         try:
             await self._wait_until_alone()
-            await self._move_keys_and_revocations()
+            filters = await self._start_in_journal()
+            await self._move_keys(filters)
             for group, records in self._data.key_groups.items():
                 await self._move_key_group(group, records)
             await self._move_last_values()
@@ -124,7 +128,35 @@ class DataMove:
             else:
                 raise ConfigError("nodes with `store.kind: redis` are using this Redis; stop them first")
 
-    async def _move_keys_and_revocations(self) -> None:
+    async def _start_in_journal(self) -> list[Filter]:
+        """Give the sessions a position at the end of their journals, and return the filters that they need.
+
+        Nodes acknowledge publications before they have adopted the sessions, which then read those from the journal.
+        Only a session's protocol knows the QoS of its subscriptions, so all count. Nodes delete the unneeded filters.
+        """
+        filters: list[Filter] = []
+        ends: dict[str, Position] = {}
+        for _, session in self._data.sessions:
+            assert session.owner is not None
+            try:
+                state = decode_core_state(session.parts[CORE_PART])
+            except LookupError, ValueError, msgspec.DecodeError:
+                continue  # The node that adopts an unreadable session reports it. It must not hold up the other data.
+
+            _, realm, _, _ = session.owner
+            if realm not in ends:
+                query = HistoryQuery(JOURNAL_REALM, journal_channel(realm), limit=1, backwards=True)
+                page = await _call(self._history.read, query)
+                _raise_first_error([page])
+                ends[realm] = end_of_journal(page)
+
+            names = [name for name in state.subscriptions if not name.startswith("$")]
+            session.parts = {**session.parts, **parts_starting_at(ends[realm], names)}
+            filters += [(realm, name) for name in (*names, *state.groups)]
+        return filters
+
+    async def _move_keys(self, filters: list[Filter]) -> None:
+        """Copy the default key group and the revocations, and add the journal's ``filters``."""
         machine = KeyValueMachine()
         log = RedisCommandLog(self._client, self._names, machine, self._roster, self._reactor)
         keys = KeyValueClient(machine, log, self._reactor)
@@ -134,6 +166,8 @@ class DataMove:
             await keys.execute(SetLimits(with_shared_space(self._limits)))
             await as_deferred(log.skip_revisions)
             await self._put_missing(keys, self._data.keys)
+            for row in rows_for(filters):
+                await keys.execute(Txn((Put(row_key(FILTERS, row_name(row)), msgspec.json.encode(row)),)))
             for revocation in self._data.revocations:
                 key = row_key(REVOKED, revocation.key.row_name)
                 stored = keys.state.keys.get(key)
@@ -280,8 +314,6 @@ class DataMove:
         store = RedisSessions(self._client, self._names, self._roster, lambda holder: False, self._reactor)
         store.serve(self)
         sessions = [session for _, session in self._data.sessions]
-        for session in sessions:
-            session.parts = {**session.parts, **self._owed_parts(session)}
 
         # If a device has a session on several nodes, the one that was connected last must replace the others.
         sessions.sort(key=lambda session: (not session.ends_ms, session.ends_ms))
@@ -289,14 +321,6 @@ class DataMove:
             session.number = number
             await store.write([session])
         self._counts["sessions"] += len(sessions)
-
-    def _owed_parts(self, session: SessionChange) -> dict[str, bytes]:
-        """Return the parts that give a session what histories store between the move and its adoption."""
-        try:
-            subscriptions = decode_core_state(session.parts[CORE_PART]).subscriptions
-        except LookupError, ValueError, msgspec.DecodeError:
-            return {}  # The node that adopts an unreadable session reports it. It must not hold up the other data.
-        return parts_owed_since(subscriptions, self._now_ms())
 
     # --- SessionHolder ------------------------------------------------------------------------------------------------
 

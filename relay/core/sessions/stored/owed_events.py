@@ -1,8 +1,7 @@
 """Gives an adopted session the publications that it is owed from before the session journal covered its channels.
 
-Stored by relay 1.1: a session has a position in each durable history, instead of one in the journal. No journal has
-known of a session that ``relay store move-to-redis`` has written either. Both are migrated once, by the node that
-adopts them:
+Stored by relay 1.1: a session has a position in each durable history, instead of one in the journal. It is migrated
+once, by the node that adopts it:
 
     adopted ─▶ the journal covers its subscriptions ─▶ read each history ─▶ add the newer events ─▶ drop the positions
 
@@ -58,11 +57,6 @@ FindChannels = Callable[[str, str], Awaitable[list[str]]]
 
 _decode_positions: Final = msgspec.msgpack.Decoder(dict[str, Position]).decode
 _decode_start_times: Final = msgspec.msgpack.Decoder(tuple[dict[str, int], int]).decode
-
-
-def parts_owed_since(subscriptions: Iterable[str], since_ms: int) -> dict[str, bytes]:
-    """Return the parts of a stored session that is owed all that durable histories store from a Unix time on."""
-    return {POSITIONS_PART: msgspec.msgpack.encode((dict.fromkeys(subscriptions, since_ms), 0))}
 
 
 def find_owed_parts(session: Session, parts: Mapping[str, bytes]) -> Mapping[str, bytes] | None:

@@ -4,7 +4,6 @@ import asyncio
 import atexit
 import functools
 import json
-import subprocess
 import sys
 import urllib.request
 
@@ -40,21 +39,14 @@ SETTINGS = {
         {"pattern": "sensor.*", "history": {"kind": "durable", "messages_max": 4}},
     ],
 }
-APPEND = """
-import sys, time
-from relay.config.loader.load import load
-from relay.interfaces.records import HistoryAppend, Retention
-from relay.node.redis.local_data import LocalData
-from relay.node.redis.move import run_move
-from relay.wire import kinds
-from relay.wire.binary import encode_frame
-from relay.wire.message import Message
+NO_ADOPTIONS = """
+from relay.redis.state.sessions import RedisSessions
 
-frame = encode_frame(Message(kinds.EVENT, "sensor.a", b"3"))
-append = HistoryAppend("default", "sensor.a", frame, int(time.time() * 1000), Retention())
-data = LocalData()
-data.histories["default", "sensor.a"]["other"] = {1: append}
-run_move(load(sys.argv[1], {}), data)
+RedisSessions._should_adopt = lambda sessions, partition, holder: False
+
+
+class NoAdoptions:
+    name = "none"
 """
 
 
@@ -80,7 +72,7 @@ async def create_state(node):
 
 
 async def create_sessions(node):
-    """Leave three MQTT sessions, two of them with waiting messages, in a history whose offsets the move changes."""
+    """Leave MQTT sessions, two of them with waiting messages, in a history whose offsets the move changes."""
 
     def subscribe(name, topic):
         with MqttSocket(node.stream, name, clean=False) as device:
@@ -95,11 +87,25 @@ async def create_sessions(node):
         for value in ("1", "2"):
             await client.publish("sensor.a", value, level=2)
         subscribe("idle", "sensor/a")
+        subscribe("plain", "plain/+")
+        subscribe("member", "$share/group/shared/+")
 
 
-def publish_without_a_node(node):
-    """Append to the history in Redis, as another node can before the moved sessions have been adopted."""
-    subprocess.run([sys.executable, "-c", APPEND, node.file], check=True, timeout=120, env=inherited())
+def publish_before_the_adoption(node):
+    """Publish through a node that has not adopted the moved sessions, as any node can for a moment after its start."""
+
+    async def publish():
+        async with await connect(node.tcp) as client:
+            for channel in ("sensor.a", "plain.a", "shared.a"):
+                await client.publish(channel, "3", level=2)
+
+    (node.folder / "no_adoptions.py").write_text(NO_ADOPTIONS, "utf-8")
+    node.config["handlers"] = {"plugins": ["no_adoptions:NoAdoptions"]}
+    node.start()
+    asyncio.run(publish())
+    assert not api(node, "session.list")["sessions"]
+    node.stop()
+    del node.config["handlers"]
 
 
 @functools.cache
@@ -117,7 +123,7 @@ def moved_node():
     node.write_config()
     command = [sys.executable, "-m", "relay", "store", "move-to-redis", "--config", node.file, node.config["data"]]
     forking.run(command, check=True, timeout=120, env=inherited())
-    publish_without_a_node(node)
+    publish_before_the_adoption(node)
     return node.start()
 
 
@@ -150,6 +156,14 @@ class MovedDataTests(SynchronousTestCase):
 
     def test_session_without_waiting_messages_gets_what_was_published_after_the_move(self):
         self.assertEqual(self.waiting_payloads("idle"), [b"3"])
+
+    def test_topic_without_a_history_gets_what_was_published_before_the_adoption(self):
+        self.assertEqual(self.waiting_payloads("plain"), [b"3"])
+
+    def test_shared_subscription_gets_what_was_published_before_the_adoption(self):
+        self.node.wait_until(lambda: "'member'" in str(api(self.node, "session.list")))
+        with MqttSocket(self.node.stream, "member", clean=False) as device:
+            self.assertEqual(device.receive().payload, b"3")
 
     def test_key_keeps_its_value(self):
         reply = self.with_client(lambda client: client.call("$raft.get", {"key": "colour"}))
