@@ -54,7 +54,7 @@ from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys
 from relay.wire.message import Message
 from relay.wire.size_limits import describe_fault
 from relay.wire.typed import protobuf_bodies
-from relay.wire.typed.pydantic_bodies import Validator, find_validator
+from relay.wire.typed.pydantic_bodies import Validator, decode_mixed_json, find_validator, has_pydantic_parts
 from relay.wire.typed.pydantic_dataclasses import DATACLASSES_MODULE, mask_dataclasses
 from relay.wire.typed.results.shapes import shape_of
 
@@ -162,6 +162,8 @@ class ArgumentDecoder:
             self._decode_msgpack = msgspec.msgpack.Decoder(self._type, dec_hook=decode_argument_part).decode
         except TypeError as error:
             raise ConfigError(f"{where}: {error}") from None
+        if has_pydantic_parts(self._type):
+            self._decode_json = partial(decode_mixed_json, self._decode_json)
         if validators:
             self._decode_json = partial(_validate_fields, self._decode_json, Validator.decode_json, validators)
             self._decode_msgpack = partial(_validate_fields, self._decode_msgpack, Validator.decode_msgpack, validators)

@@ -68,6 +68,9 @@ def decode_json(body: bytes, type: Any, strict: bool = True) -> Any:
     validator = pydantic_bodies.find_validator(type)
     if validator is not None:
         return validator.decode_json(body)
+    if pydantic_bodies.has_pydantic_parts(type):
+        decode = partial(msgspec.json.decode, type=type, strict=strict, dec_hook=decode_custom)
+        return pydantic_bodies.decode_mixed_json(decode, body)
     return msgspec.json.decode(body, type=type, strict=strict, dec_hook=decode_custom)
 
 

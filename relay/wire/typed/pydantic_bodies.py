@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Callable
 from decimal import Decimal
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final
@@ -84,6 +85,30 @@ def find_validator(annotation: Any) -> Validator | None:
     except TypeError:
         return _create_validator.__wrapped__(annotation)
     return _create_validator(annotation)
+
+
+def has_pydantic_parts(annotation: Any) -> bool:
+    """Return whether pydantic validates any part of ``annotation``."""
+    if "pydantic" not in sys.modules:
+        return False
+    try:
+        return _has_pydantic_parts(annotation)
+    except TypeError:
+        return _has_pydantic_parts.__wrapped__(annotation)  # It cannot be hashed.
+
+
+@lru_cache(CACHED_TYPES_MAX)
+def _has_pydantic_parts(annotation: Any) -> bool:
+    return any(map(belongs_to_pydantic, parts_of(annotation)))
+
+
+def decode_mixed_json(decode: Callable[[bytes], Any], body: bytes) -> Any:
+    """Decode JSON with msgspec's ``decode``, which gives the numbers in pydantic's parts to pydantic as floats."""
+    from relay.wire.typed.rounded_decimals import refuse_rounded_decimals
+
+    value = decode(body)
+    refuse_rounded_decimals(body, value, "")
+    return value
 
 
 @lru_cache(CACHED_TYPES_MAX)

@@ -6,6 +6,7 @@ import json
 import uuid
 from collections.abc import AsyncIterator, Iterable
 from decimal import Decimal
+from functools import partial
 from types import SimpleNamespace
 from typing import Annotated, Literal
 
@@ -16,7 +17,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PositiveInt, SecretStr
 from twisted.internet.defer import succeed
 
-from relay.app import route
+from relay.app import Context, route
+from relay.app.arguments import ArgumentDecoder
 from relay.errors import ApplicationError, BadBody, InternalError
 from relay.test.support.fixtures.app import AppTestCase, Point
 from relay.wire import kinds
@@ -293,6 +295,19 @@ class ParameterTests(ShopCase):
         reason = self.refusal("basket", {"orders": [{"count": 0}]})
         self.assertEqual(reason, "count: Input should be greater than 0 - at `$.orders[0]`")
 
+    def test_decimal_of_a_model_inside_a_struct_is_never_rounded(self):
+        price = pydantic.create_model("Price", amount=(Decimal, ...))
+        offer_class = msgspec.defstruct("Offer", [("price", price), ("exact", Decimal)])
+
+        def handler(offer: offer_class):
+            return offer.exact
+
+        call = partial(ArgumentDecoder(handler, Context, "handler").call, handler, codec=kinds.JSON, context=None)
+        body = b'{"price": {"amount": %b}, "exact": 12345678901234567.89}'
+        self.assertEqual(call(body % b"1.5"), Decimal("12345678901234567.89"))
+        error = self.assertRaises(BadBody, call, body % b"22345678901234567.89")
+        self.assertIn("send it as a string", str(error))
+
     def test_wamp_caller_can_name_a_model_that_has_only_defaults(self):
         answer = self.call("order", b'{"args": [], "kwargs": {"order": {"count": 7}}}', kinds.WAMP)
         self.assertEqual(json.loads(answer.replies[0][0])["count"], 7)
@@ -314,6 +329,7 @@ class ParameterTests(ShopCase):
         for body, annotation in (
             (b'{"amount": 12345678901234567.89}', price),
             (b"[null, 1e-400]", tuple[price | None, Decimal]),
+            (b'{"price": {"amount": 12345678901234567.89}}', msgspec.defstruct("Offer", [("price", price)])),
         ):
             error = self.assertRaises(BadBody, decode_body, body, kinds.JSON, annotation)
             self.assertIn("send it as a string", str(error))
