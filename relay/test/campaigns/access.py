@@ -17,6 +17,7 @@ from relay.test.support.access.machine import OperatorMachine, RestartMachine
 from relay.test.support.access.memberships import MembershipMachine, MembershipNodes
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
 from relay.test.support.access.providers import ProviderMachine, ProviderNodes
+from relay.test.support.access.revocations import RevocationMachine, RevocationNodes
 from relay.test.support.access.rooms import RoomMachine, RoomNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
 from relay.test.support.access.sites.nodes import SiteNodes
@@ -47,6 +48,7 @@ def parse_arguments():
     parser.add_argument("--discovery", type=int, default=5, help="examples with lookups of services and workers")
     parser.add_argument("--providers", type=int, default=5, help="examples with rivals for one procedure")
     parser.add_argument("--detours", type=int, default=3, help="examples with ways around a guard")
+    parser.add_argument("--revocations", type=int, default=1, help="examples with revocations and restarts")
     parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
@@ -74,6 +76,7 @@ def plan_runs(topology, arguments):
         DiscoveryNodes: [(DiscoveryMachine, arguments.discovery)],
         ProviderNodes: [(ProviderMachine, arguments.providers)],
         DetourNodes: [(DetourMachine, arguments.detours)],
+        RevocationNodes: [(RevocationMachine, arguments.revocations)],
         OperatedNodes: [(machine, arguments.operations) for machine in OPERATION_MACHINES],
     }
     if topology == "one":

@@ -4,7 +4,7 @@ import sys
 from functools import partial
 from itertools import product
 
-from relay.test.support.access import detours, providers
+from relay.test.support.access import detours, providers, revocations
 from relay.test.support.access.clients import RelayClient, WampClient
 from relay.test.support.access.comparison import run
 from relay.test.support.access.discovery import CONDITIONS, QUESTIONS, DiscoveryMachine, DiscoveryNodes, Situation
@@ -120,6 +120,25 @@ class DetourModelTests(ModelCase):
         self.machine.repeat_a_signed_request(node=0)
         self.machine.view_beside_a_denied_channel(node=0)
         self.assert_exercised(*detours.QUESTIONS)
+
+
+class RevocationModelTests(ModelCase):
+    create_nodes = staticmethod(partial(revocations.RevocationNodes, "redis", sys.executable))
+
+    def test_revocations_hold_on_both_nodes_and_after_a_restart(self):
+        machine = revocations.RevocationMachine(self.search)
+        self.addCleanup(machine.teardown)
+        machine.revoke_everybody(node=0)
+        for way, offset_s in product(revocations.WAYS, revocations.CLOCK_OFFSETS_S):
+            machine.revoke_user(way, offset_s, node=0)
+        for pattern in revocations.REMOVED_WITH:
+            machine.remove_from_channels(pattern, node=1)
+        machine.sign_out(node=0)
+        machine.only_valid_credentials_work()
+
+        machine.restart()
+        machine.only_valid_credentials_work()
+        self.assert_exercised(*revocations.QUESTIONS)
 
 
 class SiteModelTests(ModelCase):
