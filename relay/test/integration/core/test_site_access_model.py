@@ -119,6 +119,8 @@ class DetourModelTests(ModelCase):
             self.machine.try_each_spelling(issuer, claim, node=0)
         self.machine.repeat_a_signed_request(node=0)
         self.machine.view_beside_a_denied_channel(node=0)
+        for name in detours.RESULTS:
+            self.machine.call_for_a_hidden_field(name, node=0)
         self.assert_exercised(*detours.QUESTIONS)
 
 

@@ -5,6 +5,7 @@
 - A subscription token opens one channel, whose spelling its issuer decides.
 - A signed request to an HTTP bridge is accepted once, on whichever node.
 - A view's cursor does not show how often a denied channel has changed.
+- A result has no field that its annotation hides, and a pydantic dataclass keeps its serializers.
 """
 
 import base64
@@ -21,13 +22,15 @@ import jwt
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
+from relay.test.support.access import hidden_fields
 from relay.test.support.access.clients import HOST, Login, RelayClient, WampClient
 from relay.test.support.access.comparison import Disagreement
 from relay.test.support.access.jobs import SECRET, JobNodes
 from relay.test.support.access.strategies import choice, numbers
 from relay.test.support.polling import TIMEOUT_S, wait_until
 
-QUESTIONS = ("procedure by an address", "pattern under rules", "spelling", "signed request")
+QUESTIONS = ("procedure by an address", "pattern under rules", "spelling", "signed request", "field of a result")
+RESULTS = ("declared", "model", "plain", "card")
 KEYS = {"relay": SECRET, "centrifuge": f"another {SECRET}"}
 CHANNELS_BY_CLAIM = {
     "team.a": {"relay": "team.a", "centrifuge": "team%2Ea"},
@@ -40,7 +43,7 @@ BRIDGE = {"path": "/publish", "kind": "publisher", "key": "shop", "secret": SECR
 
 
 class DetourNodes(JobNodes):
-    """Nodes with an issuer for each spelling, a role with rules, a signed bridge, and last values."""
+    """Nodes with an issuer for each spelling, a role with rules, a signed bridge, last values, and a plugin."""
 
     def __init__(self, topology, python):
         super().__init__(topology, python)
@@ -53,6 +56,7 @@ class DetourNodes(JobNodes):
         for node in self._nodes:
             node.config["auth"] = {"jwt": issuers, "procedures": {"roles": [role]}}
             node.config["channels"] = [{"pattern": "values.*", "retained": True}]
+            node.config.setdefault("handlers", {})["plugins"] = [f"{hidden_fields.__name__}:Plugin"]
             for listener in node.config["listeners"]:
                 if {"http", "wamp"} <= set(listener.get("protocols", ("http", "wamp"))):
                     listener["wamp"] = {"http_bridges": [BRIDGE]}
@@ -71,6 +75,10 @@ class Receiver(RelayClient):
 
     def send(self, kind, name, user):
         self._send({"kind": kind, "seq": next(self._ids), "name": name, "user": user})
+
+    def call(self, name):
+        """Return the frame that answers a call."""
+        return self._request("pull", name, {})
 
     def cursor_of(self, pattern):
         """Return the part of a new cursor that follows the view's own key."""
@@ -154,3 +162,9 @@ class DetourMachine(RuleBasedStateMachine):
         self.nodes.operate("publish", "default", channel="values.hidden", text="1", retained=True)
         after = self.connect(node, permissions=permissions).cursor_of("values.*")
         self.compare("counting denied changes", False, before != after, (before, after))
+
+    @rule(name=choice(*RESULTS), node=numbers)
+    def call_for_a_hidden_field(self, name, node):
+        answer = self.connect(node, permissions={"call": ["**"]}).call(f"users.{name}")
+        assert answer.get("error_name") in (None, "internal"), answer
+        self.compare("field of a result", name == "declared", hidden_fields.HIDDEN in str(answer), name)
