@@ -9,7 +9,7 @@ from twisted.internet.task import deferLater
 from relay.admin.pagination import name_filter, select_page
 from relay.admin.schema._schedules import LIST_SCHEDULES, ListSchedules, SchedulePage, ScheduleShown
 from relay.core.authorization import is_allowed
-from relay.core.queues.schedules import CronTimes
+from relay.core.queues.cron_times import CronTimes
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import AdminDispatcher, Caller

@@ -30,6 +30,7 @@
     reads           awaitable reads from the store, for those commands
     tracking        tracked jobs, with their handles, progress and results
     schedules       recurring (cron) jobs, with ``schedule_records`` (their ages) and ``schedule_progress`` (last runs)
+    cron_times      the times that a cron expression matches in a time zone
     metrics         per-queue counters
     migration       moves a session's consumers to another node
     cluster         access to queues whose leader is another node

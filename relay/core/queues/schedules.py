@@ -17,17 +17,16 @@ A run that is too late is skipped, with a warning in the log. ``schedule_progres
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
-from zoneinfo import ZoneInfo
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.config.schedules import Schedule
+from relay.core.queues.cron_times import CronTimes
 from relay.core.queues.schedule_progress import ScheduleProgress
 from relay.core.queues.schedule_records import ScheduleRecords
-from relay.errors import ConfigError, Conflict, RelayError
+from relay.errors import Conflict, RelayError
 from relay.interfaces.records import QueuePut
 from relay.wire import kinds
 from relay.wire.bodies import body_of
@@ -54,15 +53,6 @@ CHECK_S_MAX: Final = 3600.0
 RETRY_S: Final = 10.0
 """Seconds before retrying after a temporary error, such as a full queue."""
 SHARE_RETRY_S: Final = 0.5
-MACROS: Final = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-}
 
 log = Logger()
 
@@ -73,46 +63,6 @@ class Enqueuer(Protocol):
     def __call__(
         self, realm: str, name: str, message: Message, done: Callable[[QueuePut], None], key: str, key_s: float
     ) -> None: ...
-
-
-class CronTimes:
-    """Computes the Unix times that a cron expression matches in a time zone. Raises ``ConfigError`` if invalid."""
-
-    def __init__(self, cron: str, zone: str) -> None:
-        from cronsim import CronSim, CronSimError  # imported lazily: most nodes have no schedules
-
-        self._cron = MACROS.get(cron.strip().lower(), cron)
-        self._iterate = CronSim
-        try:
-            self._zone: Any = UTC if zone == "UTC" else ZoneInfo(zone)
-        except ValueError, OSError:  # OSError: the name is that of a directory
-            raise ConfigError(f"timezone: there is no {zone!r}") from None
-        except KeyError:
-            raise ConfigError(
-                f"timezone: {zone!r} is not known here: check the name, or install the package tzdata"
-            ) from None
-        try:
-            CronSim(self._cron, datetime.fromtimestamp(0, self._zone))
-        except CronSimError as error:
-            raise ConfigError(f"cron: {cron!r}: {error}") from None
-
-    def last(self, now_s: float) -> float:
-        """Return the latest time at or before ``now_s``, or 0 if none is found."""
-        # A backward search excludes its starting time.
-        return self._first(now_s + 1, backwards=True) or 0.0
-
-    def next(self, now_s: float) -> float | None:
-        """Return the first time after ``now_s``, or None if none is found."""
-        return self._first(now_s, backwards=False)
-
-    def format(self, at_s: float) -> str:
-        """Return a Unix time as the local time of the schedule's zone."""
-        return datetime.fromtimestamp(at_s, self._zone).isoformat(" ")
-
-    def _first(self, from_s: float, *, backwards: bool) -> float | None:
-        start = datetime.fromtimestamp(int(from_s), self._zone)
-        match = next(self._iterate(self._cron, start, reverse=backwards), None)
-        return match.timestamp() if match is not None else None
 
 
 class Advance(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from relay.config import Config
-from relay.core.queues.schedules import CronTimes
+from relay.core.queues.cron_times import CronTimes
 from relay.errors import BadName, ConfigError, Denied
 from relay.wire.names import check_name, check_pattern, refuse_own
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
-from zoneinfo import ZoneInfo
 
 from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
@@ -14,40 +13,17 @@ from relay.config import Config
 from relay.config.queues import QueueRule
 from relay.config.schedules import Schedule
 from relay.core.queues.schedule_records import FILE_NAME
-from relay.core.queues.schedules import RETRY_S, SHARE_RETRY_S, CronTimes
-from relay.errors import ConfigError, Unavailable
+from relay.core.queues.schedules import RETRY_S, SHARE_RETRY_S
+from relay.errors import Unavailable
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.queue import QueueCore
 
 HOURLY = Schedule(name="clean", cron="0 * * * *", queue="jobs", value={"what": "all"})
-BERLIN = ZoneInfo("Europe/Berlin")
 
 
-class TimesTests(SynchronousTestCase):
-    def test_daylight_saving_change_runs_job_once(self) -> None:
-        times = CronTimes("30 2 * * *", "Europe/Berlin")
-        for month, day, hours in ((3, 29, 23.5), (10, 25, 24)):
-            before = datetime(2026, month, day - 1, 2, 30, tzinfo=BERLIN).timestamp()
-            due = times.next(before)
-            assert due is not None
-            self.assertEqual((due - before) / 3600, hours)
-            after = times.next(due)
-            assert after is not None
-            self.assertEqual(datetime.fromtimestamp(after, BERLIN).hour, 2)
-            self.assertEqual([times.last(due), times.last(due - 1), times.last(after - 1)], [due, before, due])
-
+class CheckTests(SynchronousTestCase):
     def test_errors_name_their_setting(self) -> None:
-        for cron, zone, message in (
-            ("0 3 * *", "UTC", "cron: '0 3 \\* \\*': Wrong number of fields"),
-            ("0 25 * * *", "UTC", "cron: '0 25 \\* \\* \\*': Bad hour"),
-            ("@often", "UTC", "cron: "),
-            ("@daily", "Berlin", "timezone: 'Berlin' is not known here"),
-            ("@daily", "../etc/passwd", "timezone: there is no"),
-        ):
-            with self.assertRaisesRegex(ConfigError, message):
-                CronTimes(cron, zone)
-
         config = Config(schedules=(HOURLY, Schedule(name="clean", cron="x", queue="$own")))
         reported = [problem for problem in problems(config) if problem.startswith("schedules")]
         self.assertEqual(
