@@ -71,6 +71,16 @@ class Section:
             raise ConfigError(f"{self._key_of(name)}: expected the number of a port")
         return int(value)
 
+    def expanded(self, name: str) -> str:
+        """Return a required text with its environment variables replaced. Raises ``ConfigError``."""
+        text = self.require(name)
+        for variable in _VARIABLE.finditer(text):
+            if variable[1] not in os.environ:
+                remedy = "set it as Crossbar has it, or write out the path, and import again"
+                raise ConfigError(f"{self._key_of(name)}: the variable {variable[1]} is not set; {remedy}")
+            self.note(f"relay does not read {variable[0]} when it starts, so the result has its present value", name)
+        return os.path.expandvars(text)
+
     def section(self, name: str) -> Section:
         """Return a subsection, which is empty if the file lacks it."""
         return Section(self._unconverted.pop(name, {}), self._key_of(name), self.notes)

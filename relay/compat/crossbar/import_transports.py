@@ -134,7 +134,7 @@ class TransportImporter:
     def _convert_endpoint(self, endpoint: Section) -> bool:
         kind = endpoint.require("type")
         if kind == "unix":
-            path = resolve_path(self._directory, endpoint.require("path"))
+            path = resolve_path(self._directory, endpoint.expanded("path"))
             self._listener["address"] = "unix:" + re.sub(r"([\\:=])", r"\\\1", path)
             self._finish(endpoint, "backlog")
             return True

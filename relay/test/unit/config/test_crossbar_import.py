@@ -1,7 +1,9 @@
 """Tests for the importer of Crossbar's configuration."""
 
 import json
+import os
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import yaml
@@ -244,6 +246,16 @@ class TransportTests(ImportCase):
     def test_unix_socket_that_cannot_be_closed_is_left_out(self):
         self.convert({"type": "rawsocket", "endpoint": {"type": "unix", "path": "s", "mode": 1}}, websocket())
         self.assertEqual([listener["name"] for listener in self.settings["listeners"]], ["transport-2"])
+
+    def test_variables_in_the_path_of_a_socket_are_expanded(self):
+        with mock.patch.dict(os.environ, SOCKETS="/run/shop", NAME="router"):
+            self.convert({"type": "rawsocket", "endpoint": {"type": "unix", "path": "$SOCKETS/${NAME}.sock"}})
+        self.assertEqual(self.listener["address"], "unix:/run/shop/router.sock")
+        self.assertIn("relay does not read $SOCKETS when it starts", "\n".join(self.notes))
+
+    def test_unset_variable_in_the_path_of_a_socket_is_refused(self):
+        with self.assertRaisesRegex(ConfigError, "endpoint.path: the variable NO_SUCH_VARIABLE is not set"):
+            self.convert({"type": "rawsocket", "endpoint": {"type": "unix", "path": "$NO_SUCH_VARIABLE/s"}})
 
     def test_second_websocket_path_is_refused(self):
         self.convert(web(ws={"type": "websocket", "auth": tickets()}, open={"type": "websocket"}))
