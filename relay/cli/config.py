@@ -14,7 +14,7 @@ import click
 import msgspec
 
 from relay.cli._retired import retired_defaults_option
-from relay.cli.terminal import ask_for_new_password, echo, echo_json
+from relay.cli.terminal import ask_for_new_password, echo, echo_document, echo_json
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.config.imports.defaults import default_notes
@@ -100,7 +100,7 @@ def show(file: str | None, as_json: bool) -> None:
     if as_json:
         echo_json(document, indent=2)
     else:
-        echo(dump_yaml(document), end="", multiline=True)
+        echo_document(dump_yaml(document))
     for problem in find_conflicts(file, os.environ):
         echo(f"# error: {problem}", err=True)
 
@@ -167,7 +167,7 @@ def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
     if conflicts:
         summary = f"{file}: a node would refuse the result; change what leads to these settings, and import it again:"
         raise ConfigError("\n".join([summary, *conflicts]))
-    echo(text, end="", multiline=True)
+    echo_document(text)
 
     access_notes = [note for note in notes if isinstance(note, AccessNote)]
     if access_notes:
@@ -186,7 +186,7 @@ def docs() -> None:
     """Print the configuration reference as Markdown."""
     from relay.cli.config_docs import page
 
-    echo(page(), end="", multiline=True)
+    echo_document(page())
 
 
 @config.command()

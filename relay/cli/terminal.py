@@ -6,6 +6,7 @@ a pipe or a file stays exact. ``test_terminal_rules`` finds commands that write 
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import sys
@@ -39,6 +40,14 @@ def echo(text: str, *, err: bool = False, end: str = "\n", multiline: bool = Fal
 def echo_json(value: object, *, err: bool = False, indent: int | None = None, ensure_ascii: bool = False) -> None:
     """Write ``value`` as JSON."""
     echo(json.dumps(value, ensure_ascii=ensure_ascii, indent=indent), err=err, as_json=True)
+
+
+def echo_document(text: str) -> None:
+    """Write the contents of a file. A pipe or a file gets UTF-8 in any locale, which is how relay reads files."""
+    if is_terminal() or not isinstance(sys.stdout, io.TextIOWrapper):
+        echo(text, end="", multiline=True)
+    else:
+        echo_bytes(text.encode(errors="backslashreplace"))
 
 
 def echo_bytes(data: bytes) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 
@@ -27,6 +28,19 @@ class ConfigCommandTests(CommandCase):
         path = self.file("data: x")
         result = self.run_command("check", path)
         self.assertEqual((result.stdout, result.return_value), (f"{path}: valid\n", 0))
+
+    def test_printed_file_is_utf8_in_an_ascii_locale(self):
+        locale = {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii"}
+        role = {"name": "anonymous", "permissions": [{"uri": "zoë", "allow": {"call": True}}]}
+        transport = {"type": "websocket", "endpoint": {"type": "tcp", "port": 8080}}
+        router = {"type": "router", "realms": [{"name": "home", "roles": [role]}], "transports": [transport]}
+        for *arguments, text in (
+            ("show", json.dumps({"queues": [{"pattern": "zoë"}]})),
+            ("import", "crossbar", json.dumps({"version": 2, "workers": [router]})),
+        ):
+            command = [sys.executable, "-m", "relay", "config", *arguments, self.file(text)]
+            printed = subprocess.run(command, env=os.environ | locale, capture_output=True, check=True).stdout
+            self.assertIn("zoë", printed.decode())
 
     def test_check_lists_all_problems(self):
         path = self.file("listeners: []\nreactor: epol\n")
