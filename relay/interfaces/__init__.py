@@ -6,6 +6,7 @@ public interfaces of its submodules:
     transport       between a client connection and the core
     storage         between the core and the stores
     records         the values that the core and the stores exchange
+    last_runs       how the stores record a schedule's last run
     slot_commands   the commands in the Raft log of a slot (a storage shard)
     backup_records  the format in which stored data is imported into a cluster
     cluster         between the core and other nodes

@@ -85,7 +85,7 @@ class IdempotencyRecord(msgspec.Struct, array_like=True, tag="idempotency"):
 
     Each row consists of the key, the offset or number of its message, and a digest of that message.
 
-    Recurring jobs rely on these keys to run only once.
+    A queue's keys include the last runs of its schedules (see ``last_runs``).
     """
 
     realm: str

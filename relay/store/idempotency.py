@@ -13,6 +13,7 @@ any content. Stored by relay 0.2: keys without a digest.
 from __future__ import annotations
 
 from relay.errors import Conflict
+from relay.interfaces.last_runs import horizon_s
 from relay.interfaces.records import HistoryAppend, QueuePut
 
 
@@ -36,3 +37,12 @@ def resolve_duplicate(item: HistoryAppend | QueuePut, original: tuple[int, int] 
     else:
         item.repeated = True
     return position
+
+
+def resolve_repeated_run(put: QueuePut, last_run: tuple[int, int] | None) -> int:
+    """Like ``resolve_duplicate``, for a schedule's job. ``last_run`` is the number and due time of its last one."""
+    if last_run is None:
+        return 0
+    number, due_s = last_run
+    put.repeated = put.digest <= due_s <= horizon_s(put)
+    return number if put.repeated else 0

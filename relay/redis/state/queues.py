@@ -16,6 +16,7 @@ from relay.core.queues.cluster.requests import OWN_KEY
 from relay.core.queues.window import OVERHEAD_BYTES
 from relay.errors import Conflict, Full, NotFound, RelayError, Unavailable
 from relay.interfaces import IQueueStore
+from relay.interfaces.last_runs import LAST_RUN_KEY, expiring_key_of, horizon_s
 from relay.interfaces.records import LOAD_BYTES_MIN, QueueItem, QueuePut, QueueSettlement, QueueState
 from relay.redis.client import RedisClient
 from relay.redis.history import REALM_LIMIT_REACHED
@@ -111,8 +112,8 @@ class RedisQueues:
 
     async def import_keys(self, realm: str, queue: str, keys: Sequence[tuple[str, int, int]], until_ms: int) -> None:
         """Store idempotency keys, each with its message's number and digest. Raises ``RelayError``."""
-        rows = msgpack.encode([(key, number, str(digest)) for key, number, digest in keys])
-        await self.partition(realm, queue).write(scripts.IMPORT_KEYS, _name(realm, queue), until_ms, rows)
+        rows = [(key, number, str(digest), key.startswith(LAST_RUN_KEY)) for key, number, digest in keys]
+        await self.partition(realm, queue).write(scripts.IMPORT_KEYS, _name(realm, queue), until_ms, msgpack.encode(rows))
 
     def is_trim_due(self, partition: QueuePartition) -> bool:
         """Return whether a partition has been used since the latest ``trim``, or something in it has expired."""
@@ -252,6 +253,7 @@ def _put_row(put: QueuePut, is_realm_full: bool) -> tuple[object, ...]:
     key_until_ms = put.at_ms + RETRY_KEY_MS if put.key.startswith(OWN_KEY) else put.key_until_ms
     size = len(put.frame) + OVERHEAD_BYTES
     needs_room = size > put.freed_bytes
+    run = (expiring_key_of(put), horizon_s(put)) if put.key.startswith(LAST_RUN_KEY) else False
     return (
         _name(put.realm, put.queue),
         size,
@@ -264,6 +266,7 @@ def _put_row(put: QueuePut, is_realm_full: bool) -> tuple[object, ...]:
         put.queue_bytes_max,
         is_realm_full,
         needs_room,
+        run,
     )
 
 

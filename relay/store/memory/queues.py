@@ -12,6 +12,7 @@ from zope.interface import implementer
 from relay.config.store import Store
 from relay.errors import Full, NotFound, RelayError
 from relay.interfaces import IQueueStore
+from relay.interfaces.last_runs import LAST_RUN_KEY
 from relay.interfaces.records import (
     ACKED,
     DEAD,
@@ -24,7 +25,7 @@ from relay.interfaces.records import (
     QueueState,
 )
 from relay.store.age_clock import AgeClock
-from relay.store.idempotency import resolve_duplicate
+from relay.store.idempotency import resolve_duplicate, resolve_repeated_run
 from relay.store.memory.eviction import EvictingQuota
 from relay.store.memory.idempotency import IdempotencyCache
 from relay.store.quota import OVERHEAD_BYTES, QUEUE_CLEANUP_FRACTION, READ_BYTES_MAX
@@ -106,6 +107,7 @@ class MemoryQueue:
         "id",
         "keys_until_ms",
         "last_number",
+        "last_runs",
         "name",
         "paused",
         "realm",
@@ -118,6 +120,7 @@ class MemoryQueue:
         self.id = number
         self.last_number = last
         self.keys_until_ms = 0  # when its last idempotency key expires
+        self.last_runs: dict[str, tuple[int, int]] = {}  # by key: the number and due time of a schedule's last job
         self.paused = False
         self.has_expiring_messages = False  # whether any waiting message has an expiry time
         self.waiting = MessagesByNumber()
@@ -170,7 +173,7 @@ class MemoryQueues:
             size = len(put.frame) + OVERHEAD_BYTES
             queue = self._get_queue(put.realm, put.queue)
             if queue is not None and put.key:
-                put.number = resolve_duplicate(put, self._keys.find(queue.id, put.key, put.key_until_ms - put.at_ms))
+                put.number = self._find_original(queue, put)
                 if put.number:
                     continue
 
@@ -197,7 +200,9 @@ class MemoryQueues:
             self._charge(put.realm, size)
             if put.expires_ms:
                 queue.has_expiring_messages = True
-            if put.key:
+            if put.key.startswith(LAST_RUN_KEY):
+                queue.last_runs[put.key] = number, put.digest
+            elif put.key:
                 self._keys.add(queue.id, put.key, number, put.key_until_ms, put.digest)
                 queue.keys_until_ms = max(queue.keys_until_ms, put.key_until_ms)
         done(batch)
@@ -283,7 +288,7 @@ class MemoryQueues:
                 self._sweep_cursor = iter(self._list_queues())
                 return
 
-            if is_nearly_full and not queue.is_in_use and queue.keys_until_ms <= now_ms:
+            if is_nearly_full and not queue.is_in_use and queue.keys_until_ms <= now_ms and not queue.last_runs:
                 self._delete_queue(queue)
             if not queue.has_expiring_messages:
                 continue
@@ -299,6 +304,11 @@ class MemoryQueues:
                 return
 
     # --- helpers --------------------------------------------------------------------------------------------------
+
+    def _find_original(self, queue: MemoryQueue, put: QueuePut) -> int:
+        if put.key.startswith(LAST_RUN_KEY):
+            return resolve_repeated_run(put, queue.last_runs.get(put.key))
+        return resolve_duplicate(put, self._keys.find(queue.id, put.key, put.key_until_ms - put.at_ms))
 
     def _list_queues(self) -> list[MemoryQueue]:
         return [queue for queues in self._realms.values() for queue in queues.values()]

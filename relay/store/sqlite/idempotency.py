@@ -28,6 +28,8 @@ _OLDEST: Final = (
 # The text column must come first. Otherwise SQLite searches by the two numbers alone, and scans all of an owner's keys.
 _REMOVE: Final = f"DELETE FROM keys WHERE (key, realm, owner) IN ({_OLDEST})"
 _FOREVER_MS: Final = 1 << 62
+"""The expiry of a schedule's last run (see ``relay.interfaces.last_runs``). Such a key is not counted or deleted."""
+_COUNT: Final = f"SELECT (SELECT count(*) FROM keys) - (SELECT count(*) FROM keys WHERE until_ms = {_FOREVER_MS})"
 
 
 class IdempotencyKeys:
@@ -44,7 +46,7 @@ class IdempotencyKeys:
 
     def recount(self) -> None:
         """Count the stored keys. This runs when the file is opened and after a rollback."""
-        self._count = self._connection.execute("SELECT count(*) FROM keys").fetchone()[0]
+        self._count = self._connection.execute(_COUNT).fetchone()[0]
 
     def prefetch(self, keys: Sequence[tuple[int, int, str]]) -> None:
         """Load the given (realm, owner, key) entries for ``find``. The owner identifies a channel or queue."""
@@ -73,6 +75,19 @@ class IdempotencyKeys:
         self._entries[owner, key] = position, until_ms, digest
         self._added.append((realm, owner, key, position, until_ms, digest))
 
+    def set_last_run(self, realm: int, owner: int, key: str, number: int, due_s: int) -> None:
+        """Store the number and due time of a schedule's last job under ``key``."""
+        self._entries[owner, key] = number, _FOREVER_MS, due_s
+        self._added.append((realm, owner, key, number, _FOREVER_MS, due_s))
+
+    def import_last_run(self, realm: int, owner: int, key: str, number: int, due_s: int) -> None:
+        """Like ``set_last_run``, but keep a later run if the store has one."""
+        self.flush()
+        self.prefetch([(realm, owner, key)])
+        _, _, stored_due_s = self._entries.get((owner, key), (0, 0, 0))
+        if due_s > stored_due_s:
+            self.set_last_run(realm, owner, key, number, due_s)
+
     def flush(self) -> None:
         """Write the added keys. Call this before COMMIT."""
         added = self._added
@@ -97,7 +112,7 @@ class IdempotencyKeys:
         removed = self._remove(self._age_clock.safe_now_ms(KEY_GRACE_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)
         if surplus > 0:
-            removed += self._remove(_FOREVER_MS, surplus)
+            removed += self._remove(_FOREVER_MS - 1, surplus)
         return removed
 
     def _remove(self, until_ms: int, rows_max: int) -> int:

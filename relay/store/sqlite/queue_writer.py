@@ -8,8 +8,9 @@ from typing import Any, Final
 
 from relay.config.store import Store
 from relay.errors import Full, NotFound, RelayError
+from relay.interfaces.last_runs import LAST_RUN_KEY, expiring_key_of
 from relay.interfaces.records import ACKED, DEAD, REMOVED, RETRY, REVIVED, QueuePut, QueueSettlement
-from relay.store.idempotency import resolve_duplicate
+from relay.store.idempotency import resolve_duplicate, resolve_repeated_run
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite import last_errors
 from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
@@ -101,6 +102,8 @@ class QueueWriter:
                 queue = self._row_cache.get_queue(put.realm, put.queue)
                 if queue is not None:
                     keys.append((queue.realm.number, queue.number, put.key))
+                    if put.key.startswith(LAST_RUN_KEY):
+                        keys.append((queue.realm.number, queue.number, expiring_key_of(put)))
         return keys
 
     # --- operations -----------------------------------------------------------------------------------------------
@@ -161,7 +164,9 @@ class QueueWriter:
                     checksum(frame, numbers, put.ordering_key),
                 )
             )
-            if put.key:
+            if put.key.startswith(LAST_RUN_KEY):
+                self._keys.set_last_run(realm_number, queue.number, put.key, number, put.digest)
+            elif put.key:
                 self._keys.add(realm_number, queue.number, put.key, number, put.key_until_ms, put.digest)
 
     def settle(self, batch: Sequence[QueueSettlement], expired_ms: int = 0) -> None:
@@ -272,8 +277,20 @@ class QueueWriter:
         return by_ms > 0 and self._connection.execute(_EXPIRED, (*key, by_ms)).fetchone() is not None
 
     def _detect_duplicate(self, queue: QueueRow, put: QueuePut) -> bool:
+        if put.key.startswith(LAST_RUN_KEY):
+            return self._detect_repeated_run(queue, put)
         put.number = resolve_duplicate(put, self._keys.find(queue.number, put.key, put.key_until_ms - put.at_ms))
         return put.number > 0
+
+    def _detect_repeated_run(self, queue: QueueRow, put: QueuePut) -> bool:
+        window_ms = put.key_until_ms - put.at_ms
+        put.number = resolve_repeated_run(put, self._keys.find(queue.number, put.key, window_ms))
+        original = self._keys.find(queue.number, expiring_key_of(put), window_ms)
+        if original is not None and not put.repeated:
+            put.number, _ = original
+            put.repeated = True
+            self._keys.set_last_run(queue.realm.number, queue.number, put.key, put.number, put.digest)
+        return put.repeated
 
     def _flush_puts(self) -> None:
         if self._rows:

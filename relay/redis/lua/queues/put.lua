@@ -1,13 +1,22 @@
 local queues_max, skip_to = tonumber(ARGV[3]), get_number('skip_to')
-local KEY_NUMBERS = {1, 3}
-local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max, is_realm_full, needs_room)
-  local key_field = #name .. ' ' .. name .. key
-  local packed = key ~= '' and redis.call('HGET', keys, key_field)
-  local original = packed and decode_record(packed, KEY_NUMBERS)
-  if packed and not original then mark_damaged(name) end
-  if original then
-    local number, original_digest, original_until = unpack(original)
-    if original_until > now then
+-- Return the number of the job that a schedule has already enqueued for this run, or for a later one.
+local function find_run(name, key, due, now, expiring_key, horizon)
+  local number, last_due = find_key(name, key, now)
+  last_due = tonumber(last_due) or 0
+  if tonumber(due) <= last_due and last_due <= horizon then return number end
+  number = find_key(name, expiring_key, now)
+  if number then remember_key(name, key, number, due, FOREVER) end
+  return number
+end
+
+local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max, is_realm_full, needs_room, run)
+  if run then
+    key_until = FOREVER
+    local number = find_run(name, key, digest, now, unpack(run))
+    if number then return DUPLICATE, number end
+  elseif key ~= '' then
+    local number, original_digest = find_key(name, key, now)
+    if number then
       local differs = digest ~= '0' and original_digest ~= '0' and digest ~= original_digest
       return differs and CONFLICT or DUPLICATE, number
     end
@@ -25,7 +34,7 @@ local function put(body, name, size, now, due, expires, key, key_until, digest, 
   add_message('waiting', name, number, {size, due, expires, 0, ''}, body)
   if expires > 0 then redis.call('ZADD', expiries, text(expires), number .. ' ' .. name) end
   if key ~= '' then
-    remember_key(key_field, queue.last, digest, key_until)
+    remember_key(name, key, queue.last, digest, key_until)
     queue.keys_until = math.max(queue.keys_until, key_until)
   end
   return STORED, queue.last

@@ -55,7 +55,20 @@ local function remove_message(list, name, number, status)
   queues[name][list] = queues[name][list] - status[SIZE]
 end
 
-local function remember_key(field, number, digest, key_until)
+-- A schedule's last run is a key that never expires, with the run's due time as its digest.
+local FOREVER = 2 ^ 52
+local KEY_NUMBERS = {1, 3}
+local function key_field(name, key) return #name .. ' ' .. name .. key end
+-- Return the number and digest under an idempotency key, or nil if it is unknown or has expired.
+local function find_key(name, key, now)
+  local packed = redis.call('HGET', keys, key_field(name, key))
+  local original = packed and decode_record(packed, KEY_NUMBERS)
+  if packed and not original then mark_damaged(name) end
+  if original and original[3] > now then return original[1], original[2] end
+  return nil
+end
+local function remember_key(name, key, number, digest, key_until)
+  local field = key_field(name, key)
   redis.call('HSET', keys, field, cmsgpack.pack({number, digest, key_until}))
   redis.call('ZADD', key_expiries, text(key_until), field)
 end

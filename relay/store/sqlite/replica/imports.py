@@ -18,6 +18,7 @@ from relay.interfaces.backup_records import (
     QueueRecord,
     SessionRecord,
 )
+from relay.interfaces.last_runs import LAST_RUN_KEY
 from relay.interfaces.records import DEAD, RETRY, HistoryAppend, LastValue, QueuePut, QueueSettlement, Retention
 from relay.interfaces.slot_commands import ImportRecords, ImportResult, Pause, SessionRow, UpdateSessions
 from relay.store.sqlite.last_values import write as write_values
@@ -160,7 +161,10 @@ def _import_keys(writer: SqliteWriter, record: IdempotencyRecord) -> None:
     owner = find(record.realm, record.name)
     if owner is not None:
         for key, position, digest in record.rows:
-            writer.keys.add(owner.realm.number, owner.number, key, position, 0, digest)
+            if record.of_queue and key.startswith(LAST_RUN_KEY):
+                writer.keys.import_last_run(owner.realm.number, owner.number, key, position, digest)
+            else:
+                writer.keys.add(owner.realm.number, owner.number, key, position, 0, digest)
 
 
 def _import_session(writer: SqliteWriter, record: SessionRecord) -> None:

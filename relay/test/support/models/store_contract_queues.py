@@ -8,6 +8,7 @@ from zope.interface.verify import verifyObject
 
 from relay.errors import Conflict, Full, NotFound
 from relay.interfaces import IPresence, IQueueStore
+from relay.interfaces.last_runs import CORRECTED_S, describe_run, key_of_run
 from relay.interfaces.records import ACKED, DEAD, PRIORITY_DEFAULT, REMOVED, RETRY, REVIVED, QueueSettlement, QueueState
 from relay.store.quota import OVERHEAD_BYTES
 from relay.test.support.models.store_contract import ODD_FRAMES, Contract
@@ -260,6 +261,55 @@ class QueueContract(Contract):
         self.assertEqual([put.repeated for put in batch], [False, True, False, True])
         self.assertIsInstance(batch[2].error, Conflict)
         self.assertEqual(await self.numbers(store), [1])
+
+    async def is_run_stored(self, store: Any, due_s: int, schedule: str = "nightly") -> bool:
+        put = self.message(key=key_of_run(schedule, due_s), key_until_ms=self.now_ms + 1000)
+        describe_run(put)
+        await self.put(store, put)
+        return not put.repeated
+
+    async def test_schedule_stores_only_runs_after_its_last_one(self) -> None:
+        store = self.store()
+        now_s = self.now_ms // 1000
+        stored = [await self.is_run_stored(store, now_s - age_s) for age_s in (2, 2, 3, 0, 1, 2)]
+        self.assertEqual(stored, [True, False, False, True, False, False])
+        self.assertEqual(await self.numbers(store), [1, 2])
+
+    async def test_schedules_of_one_queue_are_independent(self) -> None:
+        store = self.store()
+        await self.is_run_stored(store, self.now_ms // 1000)
+        self.assertTrue(await self.is_run_stored(store, self.now_ms // 1000, "other"))
+
+    async def test_last_run_outlasts_the_limits_of_keys_and_queues(self) -> None:
+        store = self.store(keys_max=1, queues_max=1)
+        due_s = self.now_ms // 1000
+        await self.is_run_stored(store, due_s)
+        await self.settle(store, 1, ACKED)
+        for number in range(2, 5):
+            await self.put(store, self.message(key=f"k{number}", key_until_ms=self.now_ms + 2000))
+            await self.settle(store, number, ACKED)
+        await self.trimmed(store)
+        self.now_ms += 400 * 86_400_000
+        await self.trimmed(store)
+        self.assertFalse(await self.is_run_stored(store, due_s))
+
+    async def test_last_run_in_the_future_counts_unless_the_clock_was_far_ahead(self) -> None:
+        store = self.store()
+        now_s = self.now_ms // 1000
+        await self.is_run_stored(store, now_s + CORRECTED_S)
+        self.assertFalse(await self.is_run_stored(store, now_s))
+        await self.is_run_stored(store, now_s + CORRECTED_S + 1)
+        self.assertEqual([await self.is_run_stored(store, now_s) for _ in range(2)], [True, False])
+
+    async def check_key_of_an_earlier_release(self) -> None:
+        """Check that a run's expiring key becomes the schedule's last run. Only a durable store can have one."""
+        store = self.store()
+        due_s = self.now_ms // 1000
+        await self.put(store, self.message(key=f"$schedule\nnightly\n{due_s}", key_until_ms=self.now_ms + 1000))
+        self.assertFalse(await self.is_run_stored(store, due_s))
+        self.now_ms += 86_400_000
+        await self.trimmed(store)
+        self.assertFalse(await self.is_run_stored(store, due_s))
 
     async def test_queue_bytes_are_limited(self) -> None:
         """A message's ``queue_bytes_max`` limits the size of its queue, including dead letters."""

@@ -7,6 +7,7 @@ from twisted.internet import reactor
 from relay.config.store import Store
 from relay.core.queues.window import OVERHEAD_BYTES
 from relay.errors import Full, NotFound, Unavailable
+from relay.interfaces.last_runs import LAST_RUN_KEY
 from relay.interfaces.records import ACKED, HistoryAppend, Retention
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.state.queue_partition import FENCED
@@ -44,6 +45,19 @@ class RedisQueueScenarios(QueueContract):
     async def put_error(self, store):
         (put,) = await self.ask(store, store.queues.put, [self.message()])
         return put.error
+
+    async def test_key_of_an_earlier_release_becomes_the_last_run(self):
+        await self.check_key_of_an_earlier_release()
+
+    async def test_import_keeps_the_latest_run_of_a_schedule(self):
+        store = self.store()
+        now_s = self.now_ms // 1000
+        await self.is_run_stored(store, now_s - 9)
+        for due_s in (now_s - 1, now_s - 5):
+            await store.queues.import_keys("r", "q", [(f"{LAST_RUN_KEY}nightly", 1, due_s)], self.now_ms + 1)
+        self.now_ms += 1000
+        await self.trimmed(store)
+        self.assertEqual([await self.is_run_stored(store, due_s) for due_s in (now_s - 1, now_s)], [False, True])
 
     async def fill_realm(self):
         """Fill the realm "r" with a job and two publications. Return the store and a function that measures again."""

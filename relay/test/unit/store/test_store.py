@@ -149,6 +149,9 @@ class SqliteHistoryTests(HistoryContract, InFile):
 class SqliteQueueTests(QueueContract, InFile):
     """Queues in a file."""
 
+    async def test_key_of_an_earlier_release_becomes_the_last_run(self) -> None:
+        await self.check_key_of_an_earlier_release()
+
 
 class SqlitePresenceTests(PresenceContract, InFile):
     """Last-seen times in a file."""

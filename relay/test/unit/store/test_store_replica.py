@@ -8,9 +8,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.store import Store
 from relay.errors import Conflict
+from relay.interfaces.last_runs import LAST_RUN_KEY
 from relay.interfaces.records import (
     HistoryQuery,
     HistoryResult,
+    QueuePut,
 )
 from relay.interfaces.slot_commands import (
     Command,
@@ -20,6 +22,7 @@ from relay.interfaces.slot_commands import (
     PurgeChannel,
     appends_of,
     encode,
+    puts_of,
 )
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.replica.writer import EntryOp
@@ -95,6 +98,26 @@ class ViewTests(SynchronousTestCase):
         view.tick()
         view.run_once()
         self.assertEqual(view.key_count, 1)
+
+    def test_last_run_of_a_schedule_outlasts_the_keys(self):
+        due_s = NOW_MS // 1000
+        run = puts_of([QueuePut("r", "jobs", b"x", NOW_MS, key=f"{LAST_RUN_KEY}nightly", digest=due_s)])
+        earlier_key = puts_of([QueuePut("r", "jobs", b"x", NOW_MS, key=f"$schedule\nnightly\n{due_s}")])
+        for first_puts in ([run], [earlier_key, run]):
+            log = Log()
+            for puts in first_puts:
+                log.add(puts)
+            log.add(ForgetKeys(len(log.entries) + 1))
+            view = self.view()
+            self.apply(view, log)
+            view.tick()
+            view.run_once()
+            view.writer.keys.recount()
+            self.assertEqual(view.key_count, 0, "a group that has keys never rests")
+
+            log.add(run)
+            (entry,) = self.apply(view, log)
+            self.assertEqual([(put.repeated, put.number) for put in entry.batch], [(True, 1)])
 
     def test_committed_commands_wait_for_disk_space(self):
         log = self.log()

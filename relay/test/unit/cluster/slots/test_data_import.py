@@ -22,6 +22,7 @@ from relay.config.store import Store
 from relay.core.queues.tracking.ends import JobEnd, end_log_of
 from relay.errors import ConfigError, Conflict, Full, Gone, LimitExceeded, NotFound, Unavailable
 from relay.interfaces.backup_records import KeyRecord
+from relay.interfaces.last_runs import LAST_RUN_KEY
 from relay.interfaces.records import DEAD, RETRY, HistoryAppend, QueuePut, QueueSettlement, Retention
 from relay.interfaces.slot_commands import SessionRow, SetLastValues, UpdateSessions, ValueRow
 from relay.keys.kv.commands import Command, Grant, Pair, Put, Txn, encode
@@ -249,6 +250,24 @@ class GrowthTests(ImportCase):
         self.finish(self.start_import(2, second), self.start_import(1, first))
         self.assertEqual(self.history(3, "c1"), list(enumerate(frames("c1") + frames("c1", b"other"), 1)))
         self.assertEqual([message.frame for message in self.messages(3, "jobs")], [b"2", b"3"] * 2)
+
+    def test_latest_run_of_a_schedule_survives_the_imports(self):
+        last_run = {"key": f"{LAST_RUN_KEY}nightly", "digest": NOW_MS // 1000}
+        cluster = self.new_cluster(1)
+        for age_s in (9, 0, 5):
+            data = self.mktemp()
+            path = os.path.join(data, "relay.db")
+            store = SqliteStore(path, Store(), lambda: NOW_MS, os.urandom, on_fatal=self.fail)
+            store.open()
+            run = QueuePut("r", "cron", b"ran", NOW_MS, key=last_run["key"], digest=last_run["digest"] - age_s)
+            store.queues.put([run], lambda stored: None)
+            store.run_once()
+            store.stop()
+            stage_for_import(path, str(slots_directory(data)))
+            self.finish(self.start_import(1, data))
+
+        self.assertEqual(cluster.slot(1, "cron").store.key_count, 0)
+        self.assertTrue(self.enqueue(1, "cron", b"ran", **last_run).repeated)
 
     def test_late_import_is_appended_while_clients_publish(self):
         data = self.standalone()
