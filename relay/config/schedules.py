@@ -25,6 +25,6 @@ class Schedule(Section, frozen=True, kw_only=True):
     value: Annotated[Any, Meta(description="the message: text, or any other value as JSON")] = None
     realm: Annotated[Name, Meta(description="the realm of the queue")] = "default"
     missed_s: Annotated[
-        Seconds,
-        Meta(description="a run that was missed while the node was down is made up once, if it is at most this late"),
-    ] = 300.0
+        Seconds | None,
+        Meta(description="skip a missed run that is later than this; without it, the latest one is always made up"),
+    ] = None

@@ -29,6 +29,7 @@ from relay.core.queues.inbox_events import report_if_offline
 from relay.core.queues.registry import INBOX, is_inbox
 from relay.core.queues.tracking.labels import require_shared_queues
 from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
+from relay.interfaces.last_runs import LAST_RUN_KEY, describe_run
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
 from relay.wire import kinds, names
 from relay.wire.binary import encode_frame
@@ -262,7 +263,9 @@ class EnqueueHandler:
         put = QueuePut(
             realm, name, frame, now_ms, due_ms, expires_ms, priority, ordering_key, key, key_until_ms, quota_bytes
         )
-        if key:
+        if key.startswith(LAST_RUN_KEY):
+            describe_run(put)
+        elif key:
             put.digest = digest_of(self._hub, message)
             metadata = get(kinds.METADATA, ())
             if TRACKING_LABEL in metadata and not key.startswith(OWN_KEY):

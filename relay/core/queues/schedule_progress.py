@@ -4,8 +4,8 @@ A run is *settled* once the node has enqueued it, or has logged that it was skip
 settled run is kept in a file. A node that shares its store cannot tell whether another one has enqueued a run. A shared
 table would tell it, but each write to that takes a revision from the history that the keys' watchers rely on.
 
-Only the log depends on these times, so the file is not synced. If they are lost, a skipped run goes unreported. A power
-cut just after a run can get that run reported as skipped.
+The store prevents repeats, and these times do so only if it has lost its data, so the file is not synced. If they are
+lost, a skipped run goes unreported. A power cut just after a run can get that run reported as skipped.
 
 Stored by relay 1.0: data without these times, for which the same holds.
 """
@@ -52,6 +52,10 @@ class ScheduleProgress:
         """
         time_s = self._own.get(name)
         return time_s if time_s is not None and time_s <= horizon_s else None
+
+    def is_settled(self, name: str, at_s: float) -> bool:
+        """Return whether the run that was due at ``at_s``, or a later one, is settled."""
+        return at_s <= self._own.get(name, 0.0)
 
     def settle(self, name: str, until_s: float) -> None:
         """Record that the runs up to ``until_s`` are settled."""

@@ -6,7 +6,7 @@ them in a shared table, which a node with an empty data directory learns them fr
 Stored by relay 0.6: data without such times. A node that finds it assumes that
 its schedules are as old as that data.
 
-A schedule without a record counts as new. It still makes up for a run within ``missed_s`` if ``schedules.json`` is
+A schedule without a record counts as new. It still makes up for a very recent run if ``schedules.json`` is
 missing from a used data directory or is unreadable, or if the directory is empty and the Redis store existed at the
 cron time but has no record of any schedule.
 """
@@ -32,11 +32,21 @@ log = Logger()
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True):
-    """The schedule ``name`` has had the definition with this ``digest`` since the Unix time ``since_s``."""
+    """The schedule ``name`` has had the definition with this ``digest`` since the Unix time ``since_s``.
+
+    Attributes:
+        runs_stored_since_s: The time since which its last run has been stored with each job. Stored by relay 1.1: None.
+    """
 
     name: str
     digest: str
     since_s: float
+    runs_stored_since_s: float | None = None
+
+    def merged(self, other: ScheduleRecord) -> ScheduleRecord:
+        """Return a record with the earlier of both records' times."""
+        stored = [each.runs_stored_since_s for each in (self, other) if each.runs_stored_since_s is not None]
+        return ScheduleRecord(self.name, self.digest, min(self.since_s, other.since_s), min(stored, default=None))
 
 
 class ScheduleRecords:
@@ -78,6 +88,12 @@ class ScheduleRecords:
         """Return the Unix time since which a configured schedule has existed."""
         return self._own[name].since_s
 
+    def runs_stored_since_s(self, name: str) -> float:
+        """Return the Unix time after which the store knows whether a configured schedule has run."""
+        since_s = self._own[name].runs_stored_since_s
+        assert since_s is not None
+        return since_s
+
     def update(self, schedules: Sequence[Schedule], now_s: float) -> None:
         """Record that the node has exactly these schedules from now on."""
         previous = self._own
@@ -87,9 +103,8 @@ class ScheduleRecords:
             record = previous.pop(schedule.name, None)
             if record is None or record.digest != digest:
                 record = ScheduleRecord(schedule.name, digest, 0.0 if self._has_unrecorded_past else now_s)
-            elif record.since_s > now_s:
-                record = ScheduleRecord(schedule.name, digest, now_s)  # The clock was ahead.
-            self._own[schedule.name] = record
+            # This supplies a missing time, and corrects those of a clock that was ahead.
+            self._own[schedule.name] = record.merged(ScheduleRecord(schedule.name, digest, now_s, now_s))
             self._removed.pop(schedule.name, None)
 
         self._removed |= previous
@@ -139,8 +154,8 @@ class ScheduleRecords:
 
     def _backdate(self, other: ScheduleRecord) -> None:
         own = self._own.get(other.name)
-        if own is not None and own.digest == other.digest and other.since_s < own.since_s:
-            self._own[other.name] = other
+        if own is not None and own.digest == other.digest:
+            self._own[other.name] = own.merged(other)
 
     def _save(self) -> None:
         # Stored by relay 0.6: a directory without the file. To tell the two apart, even an empty list is written.

@@ -2,20 +2,21 @@
 
 ::
 
-    check ─▶ latest due time ─▶ if new, enqueue with an idempotency key ─▶ wait for the next time
-      ▲                                                                              │
-      └───────── timer, system clock change, or retry after a full queue ────────────┘
+    check ─▶ latest due time ─▶ if new, enqueue ─▶ wait for the next time
+      ▲                                                        │
+      └─── timer, system clock change, or retry after a failure ┘
 
-The idempotency key consists of the schedule's name and the due time. After a restart, a job still runs if it was due
-within the last ``missed_s`` seconds, and its schedule existed then. The store keeps the key for longer than that, so
-the job cannot run twice. Each job also remembers the last due time that it handled, so the job does not run again if
-the clock is set back. That time is forgotten only if the clock jumps back by more than ``CORRECTED_S``.
+The store records each schedule's last run together with its job, and treats a job that is no later as a duplicate
+(``relay.interfaces.last_runs``). So every node enqueues every run, and a node that starts enqueues the latest one that
+was due while its schedule existed, without asking whether that is needed.
 
-A run that is too late is skipped, with a warning in the log. ``schedule_progress`` tells which runs those are.
+A run that is overtaken by the next one, or is later than ``missed_s`` allows, is skipped with a warning in the log.
+``schedule_progress`` tells which runs those are.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -26,7 +27,8 @@ from relay.config.schedules import Schedule
 from relay.core.queues.cron_times import CronTimes
 from relay.core.queues.schedule_progress import ScheduleProgress
 from relay.core.queues.schedule_records import ScheduleRecords
-from relay.errors import Conflict, RelayError
+from relay.errors import RelayError
+from relay.interfaces.last_runs import CORRECTED_S, key_of_run
 from relay.interfaces.records import QueuePut
 from relay.wire import kinds
 from relay.wire.bodies import body_of
@@ -42,11 +44,10 @@ LATE_S: Final = 60.0
 
 The node may have been busy, or the host may have been suspended.
 """
-CORRECTED_S: Final = 3 * 3600.0
-"""If the clock jumps back by more than this, jobs forget which due times they have already handled.
+UNRECORDED_MISSED_S: Final = 300.0
+"""How late a run may be, without ``missed_s``, if the store might not know that it has been enqueued.
 
-Such a jump means that the clock was wrong, and cron treats it the same way. Suppose that a host boots with its clock
-years ahead, and the clock is then corrected. Without this rule, the host would run no jobs for years.
+Stored by relay 1.1: no last runs, but a key for each run, which lasts a little longer than this.
 """
 CHECK_S_MAX: Final = 3600.0
 """The longest interval between checks."""
@@ -60,9 +61,7 @@ log = Logger()
 class Enqueuer(Protocol):
     """The signature of ``Queues.put``."""
 
-    def __call__(
-        self, realm: str, name: str, message: Message, done: Callable[[QueuePut], None], key: str, key_s: float
-    ) -> None: ...
+    def __call__(self, realm: str, name: str, message: Message, done: Callable[[QueuePut], None], key: str) -> None: ...
 
 
 class Advance(NamedTuple):
@@ -73,13 +72,25 @@ class Advance(NamedTuple):
 
 
 class RecurringJob:
-    """Runs one schedule. Due times up to ``done_s`` are treated as already handled."""
+    """Runs one schedule.
+
+    Args:
+        done_s: Due times up to this one are treated as already handled.
+        lateness_s_max: Returns how late the run that was due at a given time may be enqueued.
+    """
 
     def __init__(
-        self, config: Schedule, hub: Hub, put: Enqueuer, done_s: float, on_advance: Callable[[str, Advance], None]
+        self,
+        config: Schedule,
+        hub: Hub,
+        put: Enqueuer,
+        done_s: float,
+        lateness_s_max: Callable[[Schedule, float], float],
+        on_advance: Callable[[str, Advance], None],
     ) -> None:
         self.config = config
         self._times = CronTimes(config.cron, config.timezone)
+        self._lateness_s_max = lateness_s_max
         self._on_advance = on_advance
         self._hub = hub
         self._put = put
@@ -87,6 +98,7 @@ class RecurringJob:
         self._created_s = done_s
         self._timer: TimerCall | None = None
         self._stopped = False
+        self._reported_failure: tuple[float, int] | None = None
         body, codec = body_of("" if config.value is None else config.value)
         self._message = Message(kinds.PUSH, config.queue, body, codec)
 
@@ -96,7 +108,7 @@ class RecurringJob:
         last_s = self._times.last(now_s)
         if last_s > self._done_s:
             self._done_s = last_s
-            if now_s - last_s <= max(self.config.missed_s, LATE_S):
+            if now_s - last_s <= max(self._lateness_s_max(self.config, last_s), LATE_S):
                 self._run(last_s)
             else:
                 self._on_advance(self.config.name, Advance(last_s, last_s))
@@ -109,8 +121,9 @@ class RecurringJob:
     def catch_up(self, since_s: float) -> None:
         """Run the latest due time if it was after ``since_s``, but before this job was created."""
         last_s = self._times.last(self._hub.clock_watch.now())
-        if since_s < last_s <= self._created_s == self._done_s:
-            self._done_s = self._created_s = since_s
+        is_in_time = self._created_s - last_s < self._lateness_s_max(self.config, last_s)
+        if is_in_time and since_s < last_s <= self._created_s == self._done_s:
+            self._done_s = self._created_s = last_s - 1
             self.check()
 
     def abandon_earlier_runs(self) -> None:
@@ -128,11 +141,13 @@ class RecurringJob:
         runs = f"the run of {first}" if first == last else f"the runs from {first} to {last}"
         if is_store_shared:
             runs += ", unless another node was running then"
+        missed_s = self.config.missed_s
+        condition = "if it is known not to have run" if missed_s is None else f"within missed_s ({missed_s:g} s)"
         log.warn(
-            "schedule {name}: skipped {runs}; only the latest run is made up, within missed_s ({missed_s:g} s)",
+            "schedule {name}: skipped {runs}; only the latest run is made up, {condition}",
             name=self.config.name,
             runs=runs,
-            missed_s=self.config.missed_s,
+            condition=condition,
         )
 
     def clock_set(self, by_s: float) -> None:
@@ -156,28 +171,27 @@ class RecurringJob:
         config = self.config
 
         def done(put: QueuePut) -> None:
-            # A conflict means that the job already ran before a restart, with a different value.
-            if put.error is not None and not isinstance(put.error, Conflict):
+            if put.error is not None:
                 self._failed(at_s, put.error)
             else:
                 self._on_advance(config.name, Advance(abandoned_s=at_s - 1, last_s=at_s))
 
-        # User names cannot contain newlines, so this cannot collide with a user's key.
-        key = f"$schedule\n{config.name}\n{int(at_s)}"
         try:
-            self._put(config.realm, config.queue, self._message, done, key, config.missed_s + LATE_S)
+            self._put(config.realm, config.queue, self._message, done, key_of_run(config.name, int(at_s)))
         except RelayError as error:
             self._failed(at_s, error)
 
     def _failed(self, at_s: float, error: RelayError) -> None:
-        log.error(
-            "schedule {name}: no message was put into queue {queue}: {error}",
-            name=self.config.name,
-            queue=self.config.queue,
-            error=str(error),
-        )
+        if (at_s, error.code) != self._reported_failure:  # The retries can go on until the next due time.
+            self._reported_failure = at_s, error.code
+            log.error(
+                "schedule {name}: no message was put into queue {queue}: {error}",
+                name=self.config.name,
+                queue=self.config.queue,
+                error=str(error),
+            )
         if error.temporary and not self._stopped and self._done_s == at_s:
-            self._done_s = at_s - 1  # make it due again, until ``missed_s`` has passed
+            self._done_s = at_s - 1  # Make it due again.
             self._wait(RETRY_S)
 
 
@@ -196,14 +210,13 @@ class Scheduler:
         self._started = False
         self.records = ScheduleRecords()
         self._started_with: Sequence[Schedule] = ()
-        self._started_s = 0.0
         self._is_sharing = False
         self.progress = ScheduleProgress()
         self._advances: dict[str, Advance] = {}
         hub.clock_watch.listeners.append(self._clock_set)
 
     def start(self) -> None:
-        """Start the jobs, and run those that were due within the last ``missed_s`` seconds.
+        """Start the jobs, and make up the latest run that each has missed.
 
         Call this when the queues are ready for use.
         """
@@ -227,13 +240,12 @@ class Scheduler:
             if job is None or job.config != config:
                 if job is not None:
                     job.stop()
-                job = RecurringJob(config, self._hub, self._put, now_s, self._job_advanced)
+                job = RecurringJob(config, self._hub, self._put, now_s, self._lateness_s_max, self._job_advanced)
             self._running[config.name] = job
 
         for removed in previous.values():
             removed.stop()
         if late:
-            self._started_s = now_s
             self._catch_up()
         self._check_all()
         self._share_records()
@@ -243,7 +255,19 @@ class Scheduler:
         for config in self._started_with:
             job = self._running.get(config.name)
             if job is not None and job.config is config:
-                job.catch_up(max(self.records.since_s(config.name), self._started_s - config.missed_s))
+                job.catch_up(self.records.since_s(config.name))
+
+    def _lateness_s_max(self, config: Schedule, at_s: float) -> float:
+        """Return how late the run that was due at ``at_s`` may be enqueued."""
+        # The store would refuse a repeat by itself, unless it has lost its data or a wrong clock has spoilt its record.
+        is_settled = self.progress.is_settled(config.name, at_s)
+        if is_settled and self._hub.config.store.kind == "memory":
+            return 0.0
+        if config.missed_s is not None:
+            return config.missed_s
+        if is_settled or at_s <= self.records.runs_stored_since_s(config.name):
+            return UNRECORDED_MISSED_S
+        return math.inf
 
     def _share_records(self) -> None:
         tables = self._hub.shared_tables

@@ -28,7 +28,7 @@ from relay.core.journal.filters import TABLE as FILTERS
 from relay.core.journal.filters import Filter, row_name, rows_for
 from relay.core.journal.reader import end_of_journal
 from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
-from relay.core.queues.schedules import LATE_S
+from relay.core.queues.schedules import LATE_S, UNRECORDED_MISSED_S
 from relay.core.queues.tracking.renumbering import MovedJobs
 from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.errors import ConfigError, Full, NotFound, Unavailable
@@ -263,7 +263,8 @@ class DataMove:
         for jobs in filter(None, moved_jobs.values()):
             await self._forward_handles(jobs)
 
-        schedules_s = [schedule.missed_s + LATE_S for schedule in self._config.schedules]
+        # Stored by relay 1.1: a key for each run of a schedule, which must last while the run could be made up.
+        schedules_s = [(schedule.missed_s or UNRECORDED_MISSED_S) + LATE_S for schedule in self._config.schedules]
         for keys in self._data.queue_keys:
             keep_s = max([rule_of(self._config.queues, keys.name).idempotency_s, *schedules_s])
             await self._queues.import_keys(keys.realm, keys.name, keys.rows, self._now_ms() + int(keep_s * 1000))

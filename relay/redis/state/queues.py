@@ -113,7 +113,9 @@ class RedisQueues:
     async def import_keys(self, realm: str, queue: str, keys: Sequence[tuple[str, int, int]], until_ms: int) -> None:
         """Store idempotency keys, each with its message's number and digest. Raises ``RelayError``."""
         rows = [(key, number, str(digest), key.startswith(LAST_RUN_KEY)) for key, number, digest in keys]
-        await self.partition(realm, queue).write(scripts.IMPORT_KEYS, _name(realm, queue), until_ms, msgpack.encode(rows))
+        await self.partition(realm, queue).write(
+            scripts.IMPORT_KEYS, _name(realm, queue), until_ms, msgpack.encode(rows)
+        )
 
     def is_trim_due(self, partition: QueuePartition) -> bool:
         """Return whether a partition has been used since the latest ``trim``, or something in it has expired."""

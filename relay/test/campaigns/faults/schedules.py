@@ -19,7 +19,10 @@ the common time only roughly, so the stamp can be just before the minute."""
 
 
 class Schedules(Workload):
-    """One schedule is due every minute. The other was due once, so each node that starts tries to catch up on it."""
+    """One schedule is due every minute. The other was due once, so each node that starts tries to catch up on it.
+
+    Only the stored last run prevents a repeat of that one, because no idempotency key lasts for its ``missed_s``.
+    """
 
     async def prepare(self) -> dict[str, Any]:
         for node in self.deployment.nodes.values():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Config
 from relay.config.queues import QueueRule
 from relay.config.schedules import Schedule
+from relay.config.store import Store
+from relay.core.queues import schedule_progress
 from relay.core.queues.schedule_records import FILE_NAME
 from relay.core.queues.schedules import RETRY_S, SHARE_RETRY_S
 from relay.errors import Unavailable
@@ -20,6 +23,7 @@ from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.queue import QueueCore
 
 HOURLY = Schedule(name="clean", cron="0 * * * *", queue="jobs", value={"what": "all"})
+PUNCTUAL = replace(HOURLY, missed_s=300)
 
 
 class CheckTests(SynchronousTestCase):
@@ -37,9 +41,12 @@ class CheckTests(SynchronousTestCase):
 
 
 class ScheduleCase(SynchronousTestCase):
+    store_settings = Store()
+
     def started(self, *schedules: Schedule, before: QueueCore | None = None, away_s: float = 0.0) -> QueueCore:
         """Start a node. With ``before``, use the store of that node, which stopped ``away_s`` seconds ago."""
-        config = Config(schedules=schedules or (HOURLY,), queues=(QueueRule(pattern="jobs", messages_max=9),))
+        rule = QueueRule(pattern="jobs", messages_max=9)
+        config = Config(schedules=schedules or (HOURLY,), queues=(rule,), store=self.store_settings)
         core = QueueCore(config=config, store=before and before.queue_store)
         if before is not None:
             core.pass_time(before.now + away_s - core.now)
@@ -93,8 +100,10 @@ class ScheduleTests(ScheduleCase):
         core.pass_time(3500)
         core = self.started(before=core, away_s=200)
         self.assertEqual(self.jobs(core), [0, 3745])
-        core = self.started(before=core, away_s=3900)  # longer ago than ``missed_s``
-        self.assertEqual(len(self.jobs(core)), 2)
+
+    def test_run_that_is_later_than_missed_s_is_skipped(self) -> None:
+        core = self.started(PUNCTUAL, before=self.started(PUNCTUAL), away_s=self.wait_s + 301)
+        self.assertEqual(self.jobs(core), [])
 
     def test_clock_jumps_never_repeat_a_job(self) -> None:
         core = self.started()
@@ -108,12 +117,12 @@ class ScheduleTests(ScheduleCase):
 
         core.set_clock(5 * 3600 + 600)
         core.pass_time(1)
-        self.assertEqual(len(self.jobs(core)), 2)
+        self.assertEqual(len(self.jobs(core)), 3, "only the latest run is made up")
 
     def test_schedule_recovers_from_wrong_clock(self) -> None:
         """After a clock that was a year ahead is corrected, the jobs continue without waiting a year."""
         year_s = 365 * 86_400
-        core = self.started()
+        core = self.started(PUNCTUAL)
         core.set_clock(year_s)
         core.pass_time(self.wait_s + 5)
         self.assertEqual(len(self.jobs(core)), 1)
@@ -135,6 +144,19 @@ class ScheduleTests(ScheduleCase):
         core.command(core.connect("ann"), "purge")
         core.pass_time(RETRY_S + 1)
         self.assertEqual(len(self.jobs(core)), 1)
+
+    def test_job_waits_for_space_until_the_next_run_and_logs_that_once(self) -> None:
+        log = capture_log_lines(self)
+        core = self.started()
+        ann = core.connect("ann")
+        for _ in range(9):
+            core.put(ann)
+        core.pass_time(self.wait_s + 3000)
+
+        core.command(core.connect("ann"), "purge")
+        core.pass_time(RETRY_S + 1)
+        self.assertEqual(len(self.jobs(core)), 1)
+        self.assertEqual(sum("no message was put" in line for line in log), 1)
 
     def test_schedules_can_change_at_run_time(self) -> None:
         core = self.started()
@@ -204,6 +226,85 @@ class NewScheduleTests(ScheduleCase):
         self.assertEqual(self.jobs(self.restart_after_the_hour(core)), [120])
 
 
+class MissedRunTests(ScheduleCase):
+    def restart_at(self, core, at_s, *schedules):
+        """Start the next node ``at_s`` seconds after the first full hour."""
+        core.pass_time(1)
+        return self.started(*schedules, before=core, away_s=self.hour + at_s - core.hub.unix_time())
+
+    def forget_progress(self, core):
+        core.pass_time(1)
+        (self.directory / schedule_progress.FILE_NAME).unlink()
+
+    def make_records_old(self, core):
+        """Leave the records that relay 1.1 writes."""
+        self.forget_progress(core)
+        file = self.directory / FILE_NAME
+        file.write_text(without_stored_time(file.read_text()))
+
+    def test_first_run_is_made_up_however_late(self):
+        self.assertEqual(self.jobs(self.restart_at(self.started(), 3000)), [3000])
+
+    def test_only_the_latest_run_is_made_up(self):
+        self.assertEqual(self.jobs(self.restart_at(self.started(), 9000)), [9000])
+
+    def test_store_alone_prevents_a_late_repeat(self):
+        core = self.restart_at(self.started(), 600)
+        self.forget_progress(core)
+        self.assertEqual(self.jobs(self.restart_at(core, 3000)), [600])
+
+    def test_new_or_changed_schedule_makes_up_nothing(self):
+        core = self.restart_at(self.started(), 3000, replace(HOURLY, value="other"), replace(HOURLY, name="new"))
+        self.assertEqual(self.jobs(core), [])
+
+    def test_upgrade_makes_up_no_run_that_may_have_happened(self):
+        core = self.started()
+        self.make_records_old(core)
+        core = self.restart_at(core, 301)
+        self.forget_progress(core)
+        self.assertEqual(self.jobs(self.restart_at(core, 600)), [])
+
+    def test_upgrade_makes_up_a_recent_run(self):
+        core = self.started()
+        self.make_records_old(core)
+        self.assertEqual(self.jobs(self.restart_at(core, 299)), [299])
+
+    def test_upgrade_makes_up_a_run_within_missed_s(self):
+        core = self.started()
+        self.make_records_old(core)
+        self.assertEqual(self.jobs(self.restart_at(core, 3000, replace(HOURLY, missed_s=3500))), [3000])
+
+    def test_first_run_after_the_upgrade_is_made_up(self):
+        core = self.started()
+        self.make_records_old(core)
+        self.assertEqual(self.jobs(self.restart_at(self.restart_at(core, 600), 6000)), [6000])
+
+    def test_lost_store_causes_no_late_repeat(self):
+        core = self.restart_at(self.started(), 5)
+        core.queue_store = None
+        self.assertEqual(self.jobs(self.restart_at(core, 600)), [])
+
+    def test_memory_store_causes_no_repeat(self):
+        self.store_settings = Store(kind="memory")
+        core = self.restart_at(self.started(), 5)
+        core.queue_store = None
+        self.assertEqual(self.jobs(self.restart_at(core, 20)), [])
+
+    def test_clock_that_was_far_ahead_causes_no_late_repeat(self):
+        core = self.restart_at(self.started(), 5)
+        for jump_s in (365 * 86_400, -365 * 86_400):
+            core.set_clock(jump_s)
+            core.pass_time(2)
+        before = self.jobs(core)
+        self.assertEqual(self.jobs(self.restart_at(core, 600)), before)
+
+
+def without_stored_time(text):
+    return json.dumps(
+        json.loads(text, object_hook=lambda row: {key: row[key] for key in ("name", "digest", "since_s")})
+    )
+
+
 class SharedRows:
     """A shared table whose changes reach a node when it synchronizes."""
 
@@ -253,6 +354,23 @@ class SharedScheduleTests(NewScheduleTests):
         core.pass_time(2 * SHARE_RETRY_S)
         self.assertEqual(len(self.jobs(core)), 1)
 
+    def restart_late_with_empty_disk(self, core):
+        self.replace_disk()
+        return self.started(before=core, away_s=self.hour + 3000 - core.hub.unix_time())
+
+    def test_new_node_makes_up_a_late_run(self):
+        self.assertEqual(self.jobs(self.restart_late_with_empty_disk(self.started())), [3000])
+
+    def test_new_node_does_not_repeat_a_run(self):
+        core = self.started()
+        core.pass_time(self.wait_s + 5)
+        self.assertEqual(self.jobs(self.restart_late_with_empty_disk(core)), [0])
+
+    def test_row_of_an_earlier_release_allows_no_late_run(self):
+        core = self.started()
+        self.tables.rows["clean"] = without_stored_time(self.tables.rows["clean"]).encode()
+        self.assertEqual(self.jobs(self.restart_late_with_empty_disk(core)), [])
+
     def test_store_of_an_earlier_release_catches_up(self):
         self.store_created_s = self.hour - 1
         self.assertEqual(self.jobs(self.restart_after_the_hour(QueueCore())), [120])
@@ -270,6 +388,9 @@ class SkippedRunTests(ScheduleCase):
     def setUp(self):
         super().setUp()
         self.log = capture_log_lines(self)
+
+    def started(self, *schedules, **options):
+        return super().started(*schedules or [PUNCTUAL], **options)
 
     def run_until(self, core, at_s):
         """Let time pass until ``at_s`` seconds after the first full hour."""
