@@ -30,10 +30,12 @@ class ScheduleProgress:
 
     Attributes:
         is_store_shared: Whether other nodes may have enqueued the runs that this one has missed.
+        is_store_in_memory: Whether a restart makes the store forget the last runs.
     """
 
     def __init__(self) -> None:
         self.is_store_shared = False
+        self.is_store_in_memory = False
         self._file: Path | None = None
         self._own: dict[str, float] = {}
         self._saved: dict[str, float] = {}

@@ -261,7 +261,7 @@ class Scheduler:
         """Return how late the run that was due at ``at_s`` may be enqueued."""
         # The store would refuse a repeat by itself, unless it has lost its data or a wrong clock has spoilt its record.
         is_settled = self.progress.is_settled(config.name, at_s)
-        if is_settled and self._hub.config.store.kind == "memory":
+        if is_settled and self.progress.is_store_in_memory:
             return 0.0
         if config.missed_s is not None:
             return config.missed_s

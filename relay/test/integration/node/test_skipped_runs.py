@@ -1,12 +1,14 @@
-"""Checks that a real node logs the scheduled runs that it was down for, and that this leaves its keys alone."""
+"""Checks that a real node makes up or logs the runs that it was down for, and that this leaves its keys alone."""
 
 import asyncio
+import json
 import time
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
-from relay.core.queues.schedule_progress import FILE_NAME
+from relay.core.queues import schedule_records
+from relay.core.queues.schedule_progress import FILE_NAME, ScheduleProgress
 from relay.test.support.polling import until, wait_until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, running
@@ -43,6 +45,54 @@ class SkippedRunTests(SynchronousTestCase):
 
     def test_cluster_of_one_node(self):
         self.check_downtime_is_logged(ClusterProcesses(1, **SETTINGS).nodes[1])
+
+
+def count_daily_jobs(node):
+    async def peek():
+        async with await connect(node.tcp) as client:
+            return (await client.call("$admin.queue.peek", {"queue": "daily"})).value["messages"]
+
+    return len(asyncio.run(peek()))
+
+
+class MissedRunTests(SynchronousTestCase):
+    def check_run_is_made_up_once(self, create_node):
+        """The node's records say that it has had the schedule for a day, and the run was due two hours ago."""
+        cron = time.strftime("%M %H * * *", time.gmtime(time.time() - 7200))
+        node = create_node(SETTINGS | {"schedules": [{"name": "daily", "cron": cron, "queue": "daily"}]})
+        self.addCleanup(node.close)
+        progress_file = node.folder / "data" / FILE_NAME
+        records_file = node.folder / "data" / schedule_records.FILE_NAME
+        node.start().wait_until(progress_file.exists)
+        self.assertEqual(count_daily_jobs(node), 0)
+
+        for _ in range(2):
+            node.stop()
+            (record,) = json.loads(records_file.read_text())
+            yesterday_s = time.time() - 86_400
+            records_file.write_text(json.dumps([record | {"since_s": yesterday_s, "runs_stored_since_s": yesterday_s}]))
+            progress_file.unlink()
+            node.start().wait_until(lambda: has_settled(progress_file, after_s=time.time() - 10_800))
+            self.assertEqual(count_daily_jobs(node), 1)
+
+    def test_single_node(self):
+        self.check_run_is_made_up_once(NodeProcess)
+
+    def test_cluster_of_one_node(self):
+        self.check_run_is_made_up_once(lambda settings: ClusterProcesses(1, **settings).nodes[1])
+
+    def test_redis_store(self):
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+        store = {"store": {"kind": "redis"}, "redis": {"address": redis.address}}
+        self.check_run_is_made_up_once(lambda settings: NodeProcess(settings | store))
+
+
+def has_settled(progress_file, after_s):
+    progress = ScheduleProgress()
+    progress.load(progress_file.parent)
+    return progress.is_settled("daily", after_s)
 
 
 async def revision_after_two_runs(node):

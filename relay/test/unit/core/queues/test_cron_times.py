@@ -115,7 +115,7 @@ class ClockChangeTests(SynchronousTestCase):
     def test_other_times_run_whenever_the_clock_shows_them(self, change, seconds):
         zone, change_s, hours = change
         times = CronTimes(f"{seconds}*/15 {field(hours)} * * *", zone)
-        quarters = range(change_s - DAY_S, change_s + DAY_S + 1, 900)
+        quarters = range(change_s // 900 * 900 - DAY_S, change_s + DAY_S + 900, 900)
         expected = [at_s for at_s in quarters if local_time(zone, at_s).hour in hours]
 
         self.assertEqual(runs_between(times, quarters[0] - 1, quarters[-1]), expected)

@@ -13,7 +13,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Config
 from relay.config.queues import QueueRule
 from relay.config.schedules import Schedule
-from relay.config.store import Store
 from relay.core.queues import schedule_progress
 from relay.core.queues.schedule_records import FILE_NAME
 from relay.core.queues.schedules import RETRY_S, SHARE_RETRY_S
@@ -41,17 +40,17 @@ class CheckTests(SynchronousTestCase):
 
 
 class ScheduleCase(SynchronousTestCase):
-    store_settings = Store()
+    is_store_in_memory = False
 
     def started(self, *schedules: Schedule, before: QueueCore | None = None, away_s: float = 0.0) -> QueueCore:
         """Start a node. With ``before``, use the store of that node, which stopped ``away_s`` seconds ago."""
-        rule = QueueRule(pattern="jobs", messages_max=9)
-        config = Config(schedules=schedules or (HOURLY,), queues=(rule,), store=self.store_settings)
+        config = Config(schedules=schedules or (HOURLY,), queues=(QueueRule(pattern="jobs", messages_max=9),))
         core = QueueCore(config=config, store=before and before.queue_store)
         if before is not None:
             core.pass_time(before.now + away_s - core.now)
         core.queues.schedules.records.load(self.directory, self.is_new)
         core.queues.schedules.progress.load(self.directory)
+        core.queues.schedules.progress.is_store_in_memory = self.is_store_in_memory
         self.is_new = False
         self.prepare(core)
         core.turn()
@@ -285,7 +284,7 @@ class MissedRunTests(ScheduleCase):
         self.assertEqual(self.jobs(self.restart_at(core, 600)), [])
 
     def test_memory_store_causes_no_repeat(self):
-        self.store_settings = Store(kind="memory")
+        self.is_store_in_memory = True
         core = self.restart_at(self.started(), 5)
         core.queue_store = None
         self.assertEqual(self.jobs(self.restart_at(core, 20)), [])
