@@ -112,7 +112,7 @@ class IdempotencyKeys:
         removed = self._remove(self._age_clock.safe_now_ms(KEY_GRACE_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)
         if surplus > 0:
-            removed += self._remove(_FOREVER_MS - 1, surplus)
+            removed += self._remove(_FOREVER_MS, surplus)
         return removed
 
     def _remove(self, until_ms: int, rows_max: int) -> int:

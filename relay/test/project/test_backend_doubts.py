@@ -19,12 +19,13 @@ import yaml
 
 from relay.backend import to_segment
 from relay.client.coordination.elections import Election
+from relay.core.queues import schedule_progress
 from relay.test.support.doc_samples import SECRET, Setup, with_ports
 from relay.test.support.doubts import DoubtCase, Program, definitions, node_down, sample_with
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.polling import TIMEOUT_S, until
 from relay.test.support.requirements import require
-from relay.test.support.servers.node_process import NodeProcess, inherited, mark_as_upgraded
+from relay.test.support.servers.node_process import NodeProcess, backdate_schedules, inherited
 
 NO_RESUMPTION = {"timing": {"resume_window_s": 0}}
 RINGING_PLUGIN = """
@@ -217,7 +218,10 @@ class QueueTests(DoubtCase):
         due = datetime.fromtimestamp(time.time() - 600, ZoneInfo(schedule["timezone"]))
         node = NodeProcess({"schedules": [schedule | {"cron": f"{due.minute} {due.hour} * * *"}]})
         self.addCleanup(node.close)
-        mark_as_upgraded(node.config["data"])
+        data = node.folder / "data"
+        node.start().wait_until((data / schedule_progress.FILE_NAME).exists)
+        node.stop()
+        backdate_schedules(data)
         worker = await self.connect(node.start())
 
         jobs = []

@@ -1,17 +1,15 @@
 """Checks that a real node makes up or logs the runs that it was down for, and that this leaves its keys alone."""
 
 import asyncio
-import json
 import time
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
-from relay.core.queues import schedule_records
 from relay.core.queues.schedule_progress import FILE_NAME, ScheduleProgress
 from relay.test.support.polling import until, wait_until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
-from relay.test.support.servers.node_process import NodeProcess, running
+from relay.test.support.servers.node_process import NodeProcess, backdate_schedules, running
 from relay.test.support.servers.redis_process import RedisProcess
 
 SETTINGS = {
@@ -62,16 +60,12 @@ class MissedRunTests(SynchronousTestCase):
         node = create_node(SETTINGS | {"schedules": [{"name": "daily", "cron": cron, "queue": "daily"}]})
         self.addCleanup(node.close)
         progress_file = node.folder / "data" / FILE_NAME
-        records_file = node.folder / "data" / schedule_records.FILE_NAME
         node.start().wait_until(progress_file.exists)
         self.assertEqual(count_daily_jobs(node), 0)
 
         for _ in range(2):
             node.stop()
-            (record,) = json.loads(records_file.read_text())
-            yesterday_s = time.time() - 86_400
-            records_file.write_text(json.dumps([record | {"since_s": yesterday_s, "runs_stored_since_s": yesterday_s}]))
-            progress_file.unlink()
+            backdate_schedules(progress_file.parent)
             node.start().wait_until(lambda: has_settled(progress_file, after_s=time.time() - 10_800))
             self.assertEqual(count_daily_jobs(node), 1)
 

@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -61,6 +62,15 @@ def mark_as_upgraded(data, node_id=""):
     """Make a new data directory look like that of an earlier release, so that the node's schedules catch up."""
     Path(data).mkdir(parents=True, exist_ok=True)
     Path(data, "node.id").write_text(f"{node_id or os.urandom(8).hex()}\n")
+
+
+def backdate_schedules(data):
+    """Make a stopped node's data directory say that the node was last running, with its schedules, a day ago."""
+    yesterday_s = time.time() - 86_400
+    times = {"since_s": yesterday_s, "runs_stored_since_s": yesterday_s}
+    file = Path(data, "schedules.json")
+    file.write_text(json.dumps([record | times for record in json.loads(file.read_text())]))
+    Path(data, "schedule-progress.json").unlink()
 
 
 class NodeProcess(ServerProcess):
