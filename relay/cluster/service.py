@@ -328,8 +328,11 @@ class ClusterService(Service):
             identity.record_founders(self.founders)
         # Use the stored founders: the configuration may have changed, and a node that joined must never bootstrap.
         founders = identity.founders if identity.node in identity.founders else ()
+        # A fencing token begins with the term. No cluster holds an election every millisecond, so a new one that starts
+        # at the time issues greater tokens than any that it replaces.
+        first_term = int(self.clock.now() * 1000)
         for number in self._machines:
-            self._write_durably(prepare_log(stores, number, founders))
+            self._write_durably(prepare_log(stores, number, founders, first_term))
 
         groups = MultiRaft(
             identity.node,

@@ -12,7 +12,7 @@ changes the replicated state, and requires a new format version.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -50,6 +50,13 @@ from relay.keys.kv.sessions import Session
 from relay.keys.kv.snapshot import read_snapshot, write_snapshot
 from relay.keys.kv.state import CommandRejected, KeyValueState
 from relay.keys.kv.transactions import read_bytes, transact
+
+TIMED_TERM_MIN: Final = 10**12
+"""A term from this one on began as the time, in milliseconds, at which a cluster was founded.
+
+An empty store then counts its revisions from that time in microseconds, so that it repeats none of a store that was
+lost. The replicas must agree on the number, so it cannot come from their clocks. Stored by relay 1.1: lower terms.
+"""
 
 
 class KeyValueMachine:
@@ -118,6 +125,9 @@ class KeyValueMachine:
     # --- one command ----------------------------------------------------------------------------------------------
 
     def _apply_command(self, term: int, index: int, command: Command, events: list[Event]) -> Result:
+        if term >= TIMED_TERM_MIN and not self.state.keys.revision:
+            self.state.keys.skip_to_revision(term * 1000, compact=False)
+
         # Fast path: a command without a session needs no deduplication.
         if not command.client:
             return self._run_operation(term, index, command.operation, events)

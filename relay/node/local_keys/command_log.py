@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -31,6 +32,7 @@ class LocalCommandLog:
 
     Args:
         position_min: The position to which the log skips ahead, if it ends earlier. The keys' revision skips with it.
+            An empty log starts at the time in microseconds, so that it repeats no number of one that was lost.
     """
 
     number = node = leader = 1
@@ -47,8 +49,11 @@ class LocalCommandLog:
         snapshot, commands = file.read()
         self.applied = restore_machine(machine, snapshot, commands)
         self._bytes_since_snapshot = sum(len(data) for _, data in commands)
+        is_new = not self.applied and not position_min
+        if not self.applied:
+            position_min = max(position_min, time.time_ns() // 1000)
         if self.applied < position_min:
-            machine.state.keys.skip_to_revision(position_min)
+            machine.state.keys.skip_to_revision(position_min, compact=not is_new)
             file.append([], (position_min, b"".join(machine.snapshot())))
             self.applied = position_min
             self._bytes_since_snapshot = 0

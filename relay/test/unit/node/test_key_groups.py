@@ -46,7 +46,9 @@ class KeyGroupTests(InProcessCase):
 
     def test_groups_have_separate_keys_and_revisions(self):
         groups = {"a": self.client.keys, "b": self.orders, "c": self.tiny}
-        self.assertEqual([self.wait(keys.put("key", value)) for value, keys in groups.items()], [1, 1, 1])
+        first = [self.wait(keys.put("key", "")) for keys in groups.values()]
+        second = [self.wait(keys.put("key", value)) for value, keys in groups.items()]
+        self.assertEqual(second, [revision + 1 for revision in first])
         self.assertEqual([self.wait(keys.get("key")).value for keys in groups.values()], list(groups))
 
     def test_default_names_the_ordinary_keys(self):
@@ -149,7 +151,7 @@ class AccessTests(InProcessCase):
         self.assertIn("for example as $keys.orders.**", str(error))
 
     def test_permission_for_a_group_opens_it(self):
-        self.assertEqual(self.wait(self.log_in("$keys.orders.**").key_group("orders").put("key", "")), 1)
+        self.assertGreater(self.wait(self.log_in("$keys.orders.**").key_group("orders").put("key", "")), 0)
 
     def test_permission_for_a_group_opens_no_other_keys(self):
         client = self.log_in("$keys.orders.**")
@@ -280,7 +282,7 @@ class StorageTests(InProcessCase):
     def test_undecodable_command_with_a_right_checksum_stops_no_other_group(self):
         with closing(KeyLogFile(str(self.file))) as file:
             _, commands = file.read()
-        self.assert_only_its_group_stops([(len(commands) + 1, b"\x01\xc1")], None)
+        self.assert_only_its_group_stops([(commands[-1][0] + 1, b"\x01\xc1")], None)
 
     def test_undecodable_snapshot_with_a_right_checksum_stops_no_other_group(self):
         self.assert_only_its_group_stops([], (1, b"\xc1"))
