@@ -11,6 +11,7 @@ own supplement before it sends it.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
@@ -62,7 +63,7 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
     completer = _Completer(room_type)
     supplement = _build_supplement(completer, room_type, state, shown)
     if completer.secrets and not supplement.data:
-        # A secret that cannot migrate must not hold back the others.
+        # A secret that cannot migrate must not hold back the others, because the room may restore that one itself.
         completer = _Completer(room_type, withheld=_choose_withheld_secrets(room_type, state, shown, completer.secrets))
         supplement = _build_supplement(completer, room_type, state, shown)
     if completer.secrets and not supplement.data:
@@ -159,6 +160,8 @@ def _build_supplement(completer: _Completer, room_type: RoomType, state: Any, sh
 
 def find_fields_losing_secrets(room_type: RoomType, state: Any, supplement: bytes) -> list[str]:
     """Return the names of the fields with a secret that neither the migration nor the room's ``restore`` recreates."""
+    if "pydantic" not in sys.modules:
+        return []  # There can be no secrets, so a checkpoint need not walk the state.
     secrets = _locate_secrets(state)
     if not secrets:
         return []

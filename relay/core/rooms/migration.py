@@ -18,7 +18,7 @@ from relay.wire.bodies import encode_json, refuse_masked_secrets
 def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMigration:
     """Serialize a room.
 
-    A checkpoint is not checked for losses, because it is too frequent, and a refusal would end the match.
+    Checkpoints are frequent, so they are checked only for lost secrets, and warn of no other loss.
 
     Raises:
         RelayError: If the room is too large, it would lose a secret, or the application's code fails.
@@ -74,8 +74,7 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
     if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
         raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
 
-    if not is_checkpoint:
-        _require_secrets(runner, supplement)
+    _require_secrets(runner, supplement)
 
     if not supplement:
         return transfer
@@ -89,7 +88,7 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
 
 
 def _require_secrets(runner: RoomRunner, supplement: bytes) -> None:
-    """Raise ``RelayError`` if the room would arrive without one of the secrets in its state."""
+    """Raise ``RelayError`` if the room would be restored without one of the secrets in its state."""
     fields = runner.call(
         "save", function=lambda: find_fields_losing_secrets(runner.room_type, runner.room.state, supplement)
     )

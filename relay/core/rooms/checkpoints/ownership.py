@@ -26,6 +26,8 @@ FULL_SHOWN_S: Final = 20.0
 """Each retry renews the problem of a full store, so it can end soon after there is space again."""
 CLOSED_RETRY_S: Final = 1.0
 CLOSED_RETRY_S_MAX: Final = 60.0
+_UNSAVABLE: Final = errors.LimitExceeded, errors.Unsupported, errors.InternalError
+"""The errors for a room that is too large, that would lose a secret, or whose code fails."""
 
 
 class OwnershipEnded(Exception):
@@ -144,7 +146,7 @@ class Ownership:
         self._standing.due_at = math.inf
         try:
             await self._write("save", self.runner.create_checkpoint(), is_finished=True)
-        except (errors.Full, errors.LimitExceeded, errors.InternalError) as error:
+        except (errors.Full, *_UNSAVABLE) as error:
             self._report(error)
             if not self._may_create:
                 await self._write("save", is_finished=True)  # The stamp alone needs no further space.
@@ -163,7 +165,7 @@ class Ownership:
             raise OwnershipEnded
 
         # A paused room cannot shrink, so waiting would not help. But the cause may be a join, which is now undone.
-        is_hopeless = isinstance(error, errors.LimitExceeded | errors.InternalError) and not self._saving_waiters
+        is_hopeless = isinstance(error, _UNSAVABLE) and not self._saving_waiters
         if not self.runner.closing and (is_hopeless or now - self._saved_at > RESUMABLE_S):
             log.warn("closing the room {room}, which cannot be saved: {error}", room=self.runner.name, error=str(error))
             self.runner.close("unsaved")

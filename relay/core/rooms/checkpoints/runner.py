@@ -113,7 +113,7 @@ class CheckpointedRunner(RoomRunner):
     # --- saving and restoring -----------------------------------------------------------------------------------------
 
     def create_checkpoint(self) -> Checkpoint:
-        """Serialize the room. Raises ``RelayError`` if it is too large or the application's code fails."""
+        """Serialize the room. Raises ``RelayError`` if it is too large, would lose a secret, or its code fails."""
         return Checkpoint(
             format=FORMAT,
             saved_at=self.environment.hub.unix_time(),

@@ -1,7 +1,7 @@
 """Tests for checkpointed rooms on two hosts and a gate, with the real key-value state machine behind faulty links."""
 
 import msgspec
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, SecretStr
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.logger import capturedLogs, formatEvent
 
@@ -748,6 +748,12 @@ class SpaceTests(CheckpointCase):
         self.wait(EVERY_S + 1)
         self.assertEqual(self.results, [("unsaved", ["x" * 1000])])
         self.assertEqual(self.events(), [("closed", {"interruption": "unsaved"})])
+
+    def test_room_that_would_lose_a_secret_is_closed(self):
+        secret = SecretStr("undeclared")
+        self.home.rooms.host.runners["default", ROOM].room.state.moves.append(secret)
+        self.wait(EVERY_S + 1)
+        self.assertEqual(self.results, [("unsaved", [secret])])
 
     def test_deepest_info_is_saved_and_restored(self):
         self.player("bob").join(ROOM, info=msgspec.json.decode("[" * INFO_DEPTH_MAX + "]" * INFO_DEPTH_MAX))

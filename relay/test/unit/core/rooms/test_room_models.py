@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field, SecretStr
 from twisted.logger import capturedLogs, formatEvent
 
 from relay.core.rooms import migration
+from relay.core.rooms.hidden_state import create_supplement, restore_state
 from relay.errors import RelayError, Unsupported
 from relay.rooms import Room
 from relay.test.support.fixtures.rooms import RoomCase
@@ -64,15 +65,16 @@ class MigrationTests(ModelCase):
         self.warnings = [event["problem"] for event in events if "problem" in event]
         return self.runner().room.state
 
-    def resume_from_checkpoint(self, room_class):
-        """Return the state that a checkpoint restores. Unlike a migration, a checkpoint may lose a secret."""
+    def carry_state(self, room_class):
+        """Return the state that relay hands to a room's ``restore``, which could still set a lost secret itself."""
         with capturedLogs() as events:
             self.open(room_class)
-            checkpoint = migration.serialize_room(self.runner(), is_checkpoint=True)
-            migration.restore_room(self.runner(), checkpoint)
+            room, room_type = self.runner().room, self.runner().room_type
+            shown = msgspec.json.decode(encode_json(room.state))
+            room.state = restore_state(room_type, shown, create_supplement(room_type, room.state, shown).data)
             self.wait(0.2)
         self.warnings = [event["problem"] for event in events if "problem" in event]
-        return self.runner().room.state
+        return room.state
 
     def assert_kept(self, state, annotation=None):
         self.assertEqual(self.migrate(room_with(state, annotation)), state)
@@ -152,7 +154,7 @@ class MigrationTests(ModelCase):
         class Vault(Table):
             code: str | SecretStr
 
-        state = self.resume_from_checkpoint(room_with(Vault(deck=[7], code=SecretStr(SECRET_TEXT))))
+        state = self.carry_state(room_with(Vault(deck=[7], code=SecretStr(SECRET_TEXT))))
         self.assertEqual(state, Vault(deck=[7], code=MASK))
 
     def assert_only_odd_secret_is_lost(self, annotation, odd, **options):
@@ -161,7 +163,7 @@ class MigrationTests(ModelCase):
             spare: SecretStr = Field(exclude=True)
             odd: annotation = Field(None, **options)
 
-        state = self.resume_from_checkpoint(room_with(Vault(code=SECRET_TEXT, spare="spare", odd=odd)))
+        state = self.carry_state(room_with(Vault(code=SECRET_TEXT, spare="spare", odd=odd)))
         self.assertEqual((state.code, state.spare), (SecretStr(SECRET_TEXT), SecretStr("spare")))
         self.assertEqual(set(self.ann.read().values()), {MASK})
         [warning] = self.warnings
@@ -181,7 +183,7 @@ class MigrationTests(ModelCase):
             code: SecretStr
             odd: SecretStr = Field(SecretStr("x"), min_length=2)
 
-        state = self.resume_from_checkpoint(room_with(Vault(code=SECRET_TEXT)))
+        state = self.carry_state(room_with(Vault(code=SECRET_TEXT)))
         self.assertEqual(state, Vault(code=SECRET_TEXT, odd=MASK))
 
     def test_several_refused_secrets_do_not_hold_back_the_others(self):
@@ -192,13 +194,13 @@ class MigrationTests(ModelCase):
             odder: SecretStr = Field(SecretStr("y"), min_length=2)
             spare: SecretStr | None = Field(None, exclude=True)
 
-        state = self.resume_from_checkpoint(room_with(Vault(code=SECRET_TEXT, spare="spare")))
+        state = self.carry_state(room_with(Vault(code=SECRET_TEXT, spare="spare")))
         self.assertEqual(state, Vault(code=SECRET_TEXT, spare="spare", odd=MASK, ambiguous=MASK, odder=MASK))
 
     def test_masked_field_of_a_model_that_returns_as_a_dictionary_is_not_carried(self):
         vault = pydantic.create_model("Vault", code=(SecretStr, SecretStr(SECRET_TEXT)))
         for model in (vault, Password):
-            self.resume_from_checkpoint(room_with(model(), Annotated[dict | model, Field(union_mode="left_to_right")]))
+            self.carry_state(room_with(model(), Annotated[dict | model, Field(union_mode="left_to_right")]))
             self.assertEqual(self.ann.read(), {"code": MASK})
 
     def test_serializer_that_its_validator_does_not_reverse(self):
@@ -355,11 +357,10 @@ class RequiredSecretTests(ModelCase):
         self.migrate_room()
         self.assertEqual(self.runner().room.state.ambiguous, SecretStr("restored"))
 
-    def test_checkpoint_is_made_without_the_secret(self):
+    def test_no_checkpoint_is_made_without_the_secret(self):
         self.open(room_with(Safe(code=self.secret, ambiguous=self.secret)))
-        checkpoint = migration.serialize_room(self.runner(), is_checkpoint=True)
-        migration.restore_room(self.runner(), checkpoint)
-        self.assertEqual(self.runner().room.state, Safe(code=self.secret, ambiguous=MASK))
+        error = self.assertRaises(Unsupported, migration.serialize_room, self.runner(), is_checkpoint=True)
+        self.assertIn("would lose a secret in `ambiguous`", str(error))
 
 
 class GeneratedTypeTests(ModelCase):
@@ -367,7 +368,11 @@ class GeneratedTypeTests(ModelCase):
         """Return whether the state came back equal, and the warnings."""
         with capturedLogs() as events:
             name = self.open(room_with(state, annotation))
-            self.assertNotIn(SECRET_TEXT, repr(migration.serialize_room(self.runner(), is_checkpoint=True)))
+            try:
+                checkpoint = migration.serialize_room(self.runner(), is_checkpoint=True)
+            except Unsupported as refusal:
+                return False, [str(refusal)]
+            self.assertNotIn(SECRET_TEXT, repr(checkpoint))
             self.nodes[0].rooms.host.reload("default", name)
         self.flushLoggedErrors(msgspec.ValidationError)
         restored = self.runner().room.state
