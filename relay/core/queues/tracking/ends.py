@@ -65,6 +65,8 @@ TERM_LABEL: Final = "term"
 """The metadata keys that store ``JobEnd.is_confirmed`` and ``JobEnd.term``. Versions that lack one ignore it."""
 MOVED_LABEL: Final = "moved-to"
 """The metadata key that stores ``JobEnd.moved_to``."""
+STORE_OVERHEAD_BYTES_MAX: Final = 1024
+"""More than any store charges for a message beyond its frame."""
 PAGE_RECORDS: Final = 250
 SWEEP_S: Final = 60.0
 WARNING_INTERVAL_S: Final = 60.0
@@ -237,7 +239,8 @@ class JobEnds:
             PRIORITY_DEFAULT,
         )
         put.queue_bytes_max = queue.rule.bytes_max
-        put.freed_bytes = job_bytes
+        # A record without a result is small, and a full store takes no further jobs, so it need not find room.
+        put.freed_bytes = job_bytes if end.result else max(job_bytes, len(put.frame) + STORE_OVERHEAD_BYTES_MAX)
 
         def stored(batch: Sequence[QueuePut]) -> None:
             if not batch:

@@ -12,11 +12,10 @@ A result may use the space that its job frees, so consumers can empty a full sto
 stored at the same moment, or just after a restart, can exceed the queue's quota. A job also runs again, without a
 failure, if the held results already take ``held_bytes_max`` or ``queue_limits.memory_bytes_max`` is reached.
 
-A job without a result is deleted even if its record has no room, or a sender could stop any queue by tracking jobs. A
-cancelled one does not wait for its record. Their handles then show ``gone``. So does that of a job which
-expires while it runs, if another
-process then takes over the queue. A ``stopping`` job whose result is lost shows ``cancelled``, because it must not run
-again.
+The record of a job without a result is stored even in a full store. If the queue's own quota refuses it, the job is
+deleted all the same, or a sender could stop any queue by tracking jobs. Its handle then shows ``gone``. So does that of
+a job which expires while it runs, if another process then takes over the queue. A ``stopping`` job whose result is lost
+shows ``cancelled``, because it must not run again.
 """
 
 from __future__ import annotations

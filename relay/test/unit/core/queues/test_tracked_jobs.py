@@ -504,8 +504,28 @@ class LostRecordTests(TrackedCase):
         self.assertIn(self.state(job), ("waiting", "running", "retrying"))
 
     def test_job_is_deleted_if_its_end_has_no_room(self):
-        job = self.finish_without_a_result(errors.Full("the store is full"))
+        job = self.finish_without_a_result(errors.Full("the queue is at its limit"))
         self.assertEqual(self.state(job), "gone")
+
+
+class SmallJobTests(TrackedCase):
+    """The record of the job's end is larger than the job, and the store is full."""
+
+    def setUp(self):
+        super().setUp()
+        self.worker = self.core.worker()
+        self.job = self.track(name="j")
+        self.queue.term = 10**15
+        self.core.queue_store._quota.bytes_max = 1
+
+    def test_end_without_a_result_is_recorded(self):
+        self.report(kinds.ACK, self.job)
+        self.assertEqual(self.state(self.job), "done")
+
+    def test_cancellation_is_recorded(self):
+        self.report(kinds.NACK, self.job)
+        self.request(self.job, "cancel")
+        self.assertEqual(self.state(self.job), "cancelled")
 
 
 class FullStoreTests(TrackedCase):
