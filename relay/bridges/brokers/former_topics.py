@@ -27,7 +27,7 @@ FILE: Final = "source-topics.json"
 """The file that maps the name of each source to its recent ``[exchange, topic]`` pairs, oldest first."""
 TOPICS_MAX: Final = 16
 SHARING_MARKER: Final = "source-sessions.shared"
-"""An empty file that exists while the node's sources share their MQTT sessions with other nodes."""
+"""An empty file that exists once the node's sources have shared their MQTT sessions with other nodes."""
 
 
 def record_topics(data: Path, sources: Sequence[Source]) -> dict[str, tuple[Binding, ...]]:
@@ -59,24 +59,17 @@ def record_topics(data: Path, sources: Sequence[Source]) -> dict[str, tuple[Bind
     return former
 
 
-def report_abandoned_sessions(data: Path, client_ids: Sequence[str], is_multi_node: bool) -> None:
-    """Warn once of the MQTT sessions that this node shared with others before it was reconfigured to run alone.
+def uses_shared_sessions(data: Path, is_multi_node: bool) -> bool:
+    """Return whether the node's MQTT sources use the sessions that nodes share, and record that.
 
-    It must not empty them, because it cannot know whether the other nodes still read from them.
-
-    Args:
-        client_ids: The client IDs that the node's sources have whenever it is one of several.
+    A node that has been reconfigured to run alone keeps them, because they hold its unread messages. If other nodes
+    still use them too, each takes the sessions from the others, which at worst duplicates messages.
     """
     marker = data / SHARING_MARKER
+    if not is_multi_node:
+        return marker.exists()
     try:
-        if is_multi_node:
-            marker.touch(mode=0o600)
-        elif marker.exists():
-            log.warn(
-                "this node now runs alone, and does not read what is left in the MQTT sessions {names}; unless other "
-                "nodes still use them, connect to the broker with those client IDs to fetch their messages",
-                names=", ".join(client_ids),
-            )
-            marker.unlink()
+        marker.touch(mode=0o600)
     except OSError as error:
         log.warn("cannot write {file}: {error}", file=marker, error=error)
+    return True

@@ -19,7 +19,7 @@ from relay.admin.schema._bridges import BridgeShown
 from relay.bridges.brokers.dead_letters import DeadLetterQueue
 from relay.bridges.brokers.exclusive import ExclusiveSource
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
-from relay.bridges.brokers.former_topics import record_topics, report_abandoned_sessions
+from relay.bridges.brokers.former_topics import record_topics, uses_shared_sessions
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import KINDS, BrokerRecord, ConnectionParams, import_broker_module
 from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
@@ -84,15 +84,6 @@ class BridgeService(NodeService):
             source for bridge in config.bridges if KINDS[bridge.kind].keeps_topics for source in bridge.sources
         ]
         previous_topics = record_topics(Path(config.data), subscribed)
-        exclusive = [
-            self._connection_params(bridge, source)
-            for bridge in config.bridges
-            if KINDS[bridge.kind].exclusive
-            for source in bridge.sources
-        ]
-        if exclusive:
-            client_ids = [params.shared_name for params in exclusive]
-            report_abandoned_sessions(Path(config.data), client_ids, exclusive[0].multi_node)
 
         for number, bridge in enumerate(config.bridges):
             if bridge.kind == "postgres":
@@ -107,7 +98,8 @@ class BridgeService(NodeService):
                 )
                 module = import_broker_module(bridge.kind)
                 dead_letters = DeadLetterQueue(source, core.hub, core.router.queues)
-                if kind.exclusive and params.multi_node:
+                if kind.exclusive and uses_shared_sessions(Path(config.data), params.multi_node):
+                    params = attrs.evolve(params, multi_node=True)
                     self._sources.append(ExclusiveSource(source, params, module, import_record, dead_letters, core.hub))
                 else:
                     self._sources.append(Source(source, params, module, import_record, dead_letters))

@@ -266,11 +266,11 @@ def mqtt_nodes_leave(case, broker, outside):
 
 
 def mqtt_changed_subscription(case, broker, outside):
-    """After a change of topic, and after joining other nodes, each matching message arrives once and no other does."""
+    """After a change of topic, joining others and leaving them, each matching message arrives once and no other."""
     source = {"name": "plant", "topic": "plant/#", "queue": "plant"}
     with connected(bridge(broker, [source])) as node, contextlib.closing(RedisProcess()) as redis:
         node.config["bridges"][0]["sources"][0]["topic"] = "plant/public/#"
-        for more in ({}, {"redis": {"address": redis.start().address}}):
+        for more in ({}, {"redis": {"address": redis.start().address}}, {"redis": None}):
             node.stop()
             node.config |= more
             outside.put("plant/secret/x", [Sent(b"secret")])

@@ -9,11 +9,10 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.defer import Deferred
-from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bridges.brokers.batches import OrderedAcks, write_isolating
-from relay.bridges.brokers.former_topics import FILE, TOPICS_MAX, record_topics, report_abandoned_sessions
+from relay.bridges.brokers.former_topics import FILE, TOPICS_MAX, record_topics, uses_shared_sessions
 from relay.bridges.brokers.interfaces import BrokerRecord, RecordRejection
 from relay.config.bridges import Source
 
@@ -83,14 +82,9 @@ class FormerTopicsTests(SynchronousTestCase):
     def test_remembered_topics_are_bounded(self):
         self.assertEqual(max(len(self.start(str(number))) for number in range(TOPICS_MAX + 5)), TOPICS_MAX)
 
-    def reported_sessions(self, is_multi_node):
-        with capturedLogs() as events:
-            report_abandoned_sessions(self.data, ["relay-in"], is_multi_node)
-        return [event["names"] for event in events if "names" in event]
-
-    def test_shared_session_is_reported_once_when_the_node_runs_alone(self):
-        reports = [self.reported_sessions(is_multi_node) for is_multi_node in (False, True, True, False, False)]
-        self.assertEqual(reports, [[], [], [], ["relay-in"], []])
+    def test_shared_sessions_are_kept_when_the_node_runs_alone(self):
+        choices = [uses_shared_sessions(self.data, is_multi_node) for is_multi_node in (False, True, False, False)]
+        self.assertEqual(choices, [False, True, True, True])
 
     def test_damaged_file_is_replaced(self):
         (self.data / FILE).write_text("{")
