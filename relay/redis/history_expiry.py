@@ -4,6 +4,7 @@ Each partition has an index of its channels by their next expiry. Redis may evic
 the channels that it lacks. Any number of processes may do this at once.
 
 Stored by relay 0.4: channels that are in no index. Stored by relay 0.5: keys with an expiry. The scan corrects both.
+It also warns of histories from another kind of Redis that ``history_layout`` has no record of.
 
 A publication whose own ``ttl_ms`` has run out is hidden at once, but uses memory until the channel's older ones are
 gone.

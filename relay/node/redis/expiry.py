@@ -8,13 +8,17 @@ from typing import Final
 from twisted.logger import Logger
 
 from relay.cluster.clock import SKEW_S_MAX
+from relay.config import Config
+from relay.errors import ConfigError
 from relay.interfaces.problems import Problem
 from relay.node.core import CoreService
 from relay.node.redis.state import RedisStateService
 from relay.node.redis.storage import RedisStorageService, has_histories
 from relay.node.service import NodeService, NodeServices
 from relay.redis.history_expiry import HistoryExpiry
+from relay.redis.history_layout import find_layout_conflict
 from relay.redis.state.poller import Poller
+from relay.store.sqlite.file import end_process
 
 log = Logger()
 
@@ -30,7 +34,7 @@ LOST_KEYS: Final = (
 
 
 class RedisExpiryService(NodeService):
-    """Reads Redis's clock, and runs the sweeper. There is no roster, so every node sweeps all histories."""
+    """Checks the kind of Redis, reads its clock, and runs the sweeper. Without a roster, every node sweeps."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -40,12 +44,32 @@ class RedisExpiryService(NodeService):
             storage.client, storage.history, storage.catalog, storage.sweeper, self._is_assigned_here, reactor
         )
         self._history_pollers = [Poller(histories.sweep_due_channels, reactor), Poller(histories.scan_keys, reactor)]
-        self._pollers = [Poller(storage.clock.refresh, reactor), storage.sweeper.poller, *self._history_pollers]
+        self._layout_check = Poller(self._check_layout, reactor, interval_s=None)
+        storage.client.observers.append(self._layout_check.wake)  # A new connection may lead to another Redis.
+        self._pollers = [
+            self._layout_check,
+            Poller(storage.clock.refresh, reactor),
+            storage.sweeper.poller,
+            *self._history_pollers,
+        ]
         # Timers must move to Redis's time before the first delayed job is loaded, not at the watch's next poll.
         storage.client.observers.append(node[CoreService].hub.clock_watch.check)
 
     def _is_assigned_here(self, tag: str) -> bool:
         return self._storage.client.has_connected and has_histories(self._node.config)
+
+    async def _check_layout(self) -> None:
+        """Stop the node if it would take the stored histories for empty ones."""
+        if not self._node.owns_data or not has_histories(self._node.config):
+            return
+        conflict = await find_layout_conflict(self._storage.client, self._storage.names)
+        if conflict:
+            stop_node = self._node.on_fatal or end_process
+            stop_node(ConfigError(conflict))
+
+    def reconfigure(self, config: Config) -> None:
+        """Check the kind of Redis, in case the first history has been added."""
+        self._layout_check.wake()
 
     def startService(self) -> None:
         super().startService()

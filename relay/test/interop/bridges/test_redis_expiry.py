@@ -15,6 +15,7 @@ from relay.redis.clock import RedisClock
 from relay.redis.history import RedisHistory
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.history_expiry import GROUPS, HistoryExpiry
+from relay.redis.history_layout import find_layout_conflict
 from relay.redis.shard_subscriber import ShardSubscriber
 from relay.redis.state.last_values import RedisLastValues
 from relay.redis.state.retaining_history import RetainingHistory
@@ -174,6 +175,12 @@ class SweepTests(HistoryCase):
     async def test_own_history_is_not_reported(self):
         await self.fill(await self.open(), 1, retention=MINUTE)
         self.assertEqual(await self.scan_for_warnings(), [])
+
+    async def test_copy_to_another_kind_of_redis_is_a_conflict(self):
+        await self.open()
+        self.assertEqual([await find_layout_conflict(self.client, "relay:0") for _ in range(2)], ["", ""])
+        self.client.entry.requires_hash_tags = True
+        self.assertRegex(await find_layout_conflict(self.client, "relay:0"), "on a single server, .* several shards")
 
     async def test_all_shards_of_a_cluster_are_swept(self):
         cluster = RedisClusterProcesses("--user", *ACL.split(), shards=2, replicas=False)

@@ -106,6 +106,16 @@ class NodeTests(SynchronousTestCase):
         for node in self.nodes:
             self.assertNotIn("Traceback", node.log)
 
+    def test_node_stops_if_the_histories_are_from_another_kind_of_redis(self):
+        self.redis.call("HSET", "relay:0:{layout}:state", "layout", "cluster")
+        login = {"address": self.redis.address, "username": "relay", "password": "PASSWORD"}
+        node = NodeProcess({"store": {"kind": "redis"}, "redis": login})
+        self.addCleanup(node.close)
+        node.write_config()
+        result = run_cli("run", "--config", str(node.file))
+        self.assertNotEqual(result.returncode, 0)
+        self.assertIn("were stored on a Redis Cluster, and cannot be read on a single server", result.stderr)
+
     def start_node(self, store="redis", realm_bytes_max=0, **settings):
         url = f"http://127.0.0.1:{self.webhook.server_port}/"
         config = {
