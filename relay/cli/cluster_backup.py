@@ -13,7 +13,7 @@ from relay.cli.restore_notes import keep_tokens_option
 
 @click.command()
 @click.argument("target", metavar="TARGET", type=click.Path())
-@click.option("--stale", is_flag=True, help="Back up what the node has, even if it cannot reach a majority.")
+@click.option("--stale", is_flag=True, help="Back up what the node can get, even if other nodes do not answer.")
 @click.option(
     "--log-bytes-max",
     type=click.IntRange(min=1),
@@ -23,10 +23,11 @@ from relay.cli.restore_notes import keep_tokens_option
 )
 @connection
 def backup(**options: Any) -> None:
-    """Download all replicated data from one node of a running cluster to TARGET, and verify it.
+    """Download the data of a running cluster through one of its nodes to TARGET, and verify it.
 
-    The backup contains everything that any node acknowledged before the backup began. If TARGET is a directory, the
-    backup gets a timestamped name in it. An existing backup is replaced only once the new one is complete.
+    The backup contains everything that any node acknowledged before the backup began, so all nodes must be running.
+    If TARGET is a directory, the backup gets a timestamped name in it. An existing backup is replaced only once the new
+    one is complete.
     """
     from relay.cli.cluster_backup_run import run_backup
 

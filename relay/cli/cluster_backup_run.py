@@ -75,6 +75,8 @@ async def _download(client: Client, options: Options, file: BinaryIO, output: _O
     request = {"stale": options["stale"], "log_bytes_max": options["log_bytes_max"]}
     started = (await client.call("$backup.start", request)).value
     backup = {"backup": started["backup"]}
+    for omission in started["missing"]:
+        echo(f"warning: the backup lacks {omission}", err=True)
 
     try:
         while True:

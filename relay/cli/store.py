@@ -19,6 +19,7 @@ from relay.config.store import Store
 from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
 from relay.errors import ConfigError, RelayError
 from relay.node.data_layout import CLUSTER_DIRECTORY, has_replicated_data, slots_directory
+from relay.store import stored_files
 from relay.store.sqlite.errors import is_busy, is_interrupted
 from relay.store.sqlite.file import LOCK_SUFFIX
 from relay.store.sqlite.tools.backup import backup as backup_file
@@ -100,7 +101,7 @@ def check(file: str, as_json: bool) -> int:
 )
 @click.option("--local-only", is_flag=True, help="On a cluster node, back up only the data that is not replicated.")
 def backup(file: tuple[str, ...], target: str, config: str | None, log_bytes_max: int, local_only: bool) -> int:
-    """Back up the store in FILE to TARGET, and verify the copy.
+    """Back up the store in FILE, with the node's keys, revocations and stored files, to TARGET, and verify the copy.
 
     If TARGET is a directory, the backup gets a timestamped name in it. An existing backup is replaced only once the new
     one is complete. The node may be running. The copy contains everything that the node acknowledged before the backup
@@ -108,17 +109,20 @@ def backup(file: tuple[str, ...], target: str, config: str | None, log_bytes_max
 
     This fails on a node whose histories and queues are replicated. Use "relay cluster backup" there.
     """
-    data, path = _locate_store(file, config)
+    data, path, files = _locate_store(file, config)
     if has_replicated_data(data) and not local_only:
         raise ConfigError(
             f"{data} belongs to a cluster, and {path} has none of its histories, queues or keys; use `relay cluster "
-            "backup`, or --local-only for this node's last-seen times and pending webhook events"
+            "backup`, or --local-only for this node's last-seen times, pending webhook events and stored files"
         )
     if os.path.isdir(os.path.join(data, CLUSTER_DIRECTORY)) and not local_only:
         echo(f"{data}: the cluster's keys are not included; `relay cluster backup` includes them", err=True)
 
+    directories = stored_files.find_directories(data)
+    if files is not None and files.is_dir() and files not in directories:
+        directories.append(files)
     try:
-        name, report = backup_file(path, target, log_bytes_max, Path(data, REVOCATIONS_FILE))
+        name, report = backup_file(path, target, log_bytes_max, Path(data, REVOCATIONS_FILE), directories)
     except sqlite3.Error as error:
         _raise_unless_damage(path, error)
         echo(f"{path}: {error}", err=True)
@@ -144,7 +148,7 @@ def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool, k
 
     If FILE does not exist, it is created as a data directory, unless its name ends in .db, .sqlite or .sqlite3.
     """
-    data, path = _locate_store(file, config)
+    data, path, files = _locate_store(file, config)
     if not config and _is_missing_directory(path):
         data = path
         path = os.path.join(path, Store().file)
@@ -153,7 +157,9 @@ def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool, k
     are_revocations_lost = not has_later_revocations(copy, path, revocations)
     revokes_tokens = are_revocations_lost and not keep_tokens
     try:
-        saved_as, report = restore_file(copy, path, revocations, even_if_damaged=force, revokes_tokens=revokes_tokens)
+        saved_as, report = restore_file(
+            copy, path, revocations, files_directory=files, even_if_damaged=force, revokes_tokens=revokes_tokens
+        )
     except sqlite3.Error as error:
         _raise_unless_damage(copy, error)
         echo(f"{copy}: {error}", err=True)
@@ -307,11 +313,11 @@ def _print_problems(path: str, problems: list[str], as_json: bool) -> None:
         echo(f"{path}: {problem}", err=True)
 
 
-def _locate_store(files: tuple[str, ...], config_file: str | None) -> tuple[str, str]:
-    """Return the data directory and the database file that the command line names."""
+def _locate_store(files: tuple[str, ...], config_file: str | None) -> tuple[str, str, Path | None]:
+    """Return the data directory, the database file and any ``files.directory`` that the command line names."""
     if len(files) == 1 and not config_file:
         path = _database_path(files[0])
-        return os.path.dirname(path) or ".", path
+        return os.path.dirname(path) or ".", path, None
     if files or not config_file:
         raise click.UsageError("name the store with either one FILE or --config")
 
@@ -322,7 +328,10 @@ def _locate_store(files: tuple[str, ...], config_file: str | None) -> tuple[str,
     if config.store.kind != "sqlite":
         raise ConfigError(f"{config_file}: `store.kind` is {config.store.kind}, so the node has no SQLite store")
     data = os.path.abspath(paths.resolve_file_path(config.data, os.environ))
-    return data, os.path.join(data, config.store.file)
+    path = os.path.join(data, config.store.file)
+    if config.files is None or not config.files.directory:
+        return data, path, None
+    return data, path, Path(paths.resolve_file_path(config.files.directory, os.environ)).absolute()
 
 
 def _is_missing_directory(path: str) -> bool:

@@ -53,6 +53,7 @@ DATA_ENTRIES: Final = (
     "cluster/snapshots",
     "cluster.recovering",
     *(f"files/{pattern}" for pattern in UPLOAD_FILES),
+    "files.path",
     "identity.key",
     "member",
     "node.id",

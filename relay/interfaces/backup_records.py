@@ -141,9 +141,33 @@ class GroupKeyRecord(msgspec.Struct, array_like=True, tag="group key"):
     value: bytes
 
 
+class OutboxRecord(msgspec.Struct, array_like=True, tag="outbox"):
+    """Some of the messages that one node has yet to deliver for a webhook or a broker's sink."""
+
+    realm: str
+    name: str
+    rows: list[MessageRow]
+
+
+class LastSeenRecord(msgspec.Struct, array_like=True, tag="last seen"):
+    """Some of one node's last-seen times. Each row is a realm, a user and a Unix time in milliseconds."""
+
+    rows: list[tuple[str, str, Whole]]
+
+
+class FileRecord(msgspec.Struct, array_like=True, tag="file"):
+    """A part of a stored file. Only its final record has ``metadata``, the content of ``ID.json``."""
+
+    id: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    data: bytes
+    metadata: bytes = b""
+
+
+NodeRecord = OutboxRecord | LastSeenRecord | FileRecord
+"""The record types for what each node of a cluster keeps to itself. In a backup, they precede all slots' records."""
 SlotRecord = HistoryRecord | QueueRecord | IdempotencyRecord | LastValueRecord | SessionRecord
 """The record types that are stored in a slot (a storage shard) and not in the key-value store."""
-Record = SlotRecord | KeyRecord | GroupKeyRecord
+Record = SlotRecord | KeyRecord | GroupKeyRecord | NodeRecord
 
 
 class Origin(msgspec.Struct, frozen=True):

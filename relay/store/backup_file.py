@@ -17,7 +17,6 @@ import os
 import os.path
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import chain
 from struct import Struct
 from typing import BinaryIO, Final
 
@@ -26,11 +25,13 @@ from crc32c import crc32c
 
 from relay.errors import BadBody
 from relay.interfaces.backup_records import (
+    FileRecord,
     GroupKeyRecord,
     HistoryRecord,
     KeyRecord,
     LastValueRecord,
     Origin,
+    OutboxRecord,
     QueueRecord,
     Record,
     SessionRecord,
@@ -40,9 +41,9 @@ from relay.store.internal_names import is_internal_queue, is_internal_realm
 from relay.util import platforms
 
 MAGIC: Final = b"RLYBAK\r\n"
-VERSION: Final = 2
+VERSION: Final = 3
 VERSION_MIN: Final = 1
-"""Stored by relay 1.1: version 1, which differs only in having no key groups."""
+"""Stored by relay 1.1: versions 1 and 2, which only lack some types of records."""
 RECORD_BYTES_MAX: Final = 1 << 28
 """The maximum size of a record, which is far above the size of any message.
 
@@ -65,6 +66,7 @@ class Contents(msgspec.Struct):
     """Counts what a backup contains.
 
     ``keys`` counts the entries of the key-value store, including revocations and relay's other replicated tables.
+    ``pending_events`` counts the undelivered messages of webhooks and brokers' sinks.
     """
 
     channels: int = 0
@@ -75,12 +77,14 @@ class Contents(msgspec.Struct):
     last_values: int = 0
     sessions: int = 0
     keys: int = 0
+    pending_events: int = 0
+    files: int = 0
 
     def __str__(self) -> str:
         return (
             f"{self.publications} publications in {self.channels} channels; {self.messages} messages and "
             f"{self.dead_letters} dead letters in {self.queues} queues; {self.last_values} last values; "
-            f"{self.sessions} sessions; {self.keys} keys"
+            f"{self.sessions} sessions; {self.keys} keys; {self.pending_events} pending events; {self.files} files"
         )
 
     def add(self, record: Record) -> None:
@@ -101,23 +105,46 @@ class Contents(msgspec.Struct):
                 self.sessions += record.parts is not None
             case KeyRecord() | GroupKeyRecord():
                 self.keys += 1
+            case OutboxRecord():
+                self.pending_events += len(record.rows)
+            case FileRecord():
+                self.files += bool(record.metadata)
+
+
+def encode_record(record: Origin | Record) -> bytes:
+    """Return a record as it is stored in a backup file."""
+    data = _encode(record)
+    return _FRAME.pack(len(data), crc32c(data)) + data
+
+
+class BackupEncoder:
+    """Adds the beginning and the end of a backup file to its encoded records."""
+
+    def __init__(self) -> None:
+        self._digest = hashlib.sha256()
+
+    def begin(self, origin: Origin) -> bytes:
+        """Return the bytes that precede the records."""
+        return self.add(_HEADER.pack(MAGIC, VERSION) + encode_record(origin))
+
+    def add(self, data: bytes) -> bytes:
+        """Count the next bytes of the records in the checksum, and return them."""
+        self._digest.update(data)
+        return data
+
+    def end(self) -> bytes:
+        """Return the bytes that follow the records."""
+        trailer = self.add(_FRAME.pack(0, 0))
+        return trailer + self._digest.digest()
 
 
 def encode_backup(origin: Origin, records: Iterable[Record]) -> Iterator[bytes]:
     """Yield the bytes of a backup file, a record at a time."""
-    header = _HEADER.pack(MAGIC, VERSION)
-    digest = hashlib.sha256(header)
-    yield header
-
-    for record in chain([origin], records):
-        data = _encode(record)
-        frame = _FRAME.pack(len(data), crc32c(data)) + data
-        digest.update(frame)
-        yield frame
-
-    trailer = _FRAME.pack(0, 0)
-    digest.update(trailer)
-    yield trailer + digest.digest()
+    encoder = BackupEncoder()
+    yield encoder.begin(origin)
+    for record in records:
+        yield encoder.add(encode_record(record))
+    yield encoder.end()
 
 
 class BackupReader:

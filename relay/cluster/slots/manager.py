@@ -44,8 +44,8 @@ from relay.cluster.slots.proposer import OrderedProposer
 from relay.cluster.slots.state_machine import OnPublication, SlotMachine
 from relay.cluster.slots.supervision import REBUILDING, ReplicaSupervisor
 from relay.errors import ConfigError, Full, RelayError, Unavailable
-from relay.interfaces.records import LastValue
-from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords, _ResetEpochs
+from relay.interfaces.records import LastValue, QueuePut
+from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords, Puts, _ResetEpochs
 from relay.keys.kv.commands import Compare, Event, Pair, Put, Txn
 
 if TYPE_CHECKING:
@@ -292,6 +292,8 @@ class SlotManager:
         """Called with a group's number when its leader changes, while entries are being applied."""
         self.on_foreign_entry: list[Callable[[SlotGroup, AppliedEntry], object]] = []
         """Called with each applied entry that another node or an import proposed."""
+        self.on_puts: list[Callable[[Sequence[QueuePut]], object]] = []
+        """Called with the requests of each applied entry that enqueues messages."""
 
         self._by_slot: list[SlotGroup] = []
         self.group_numbers: tuple[int, ...] = ()
@@ -525,6 +527,9 @@ class SlotManager:
         if not is_own or type(operation) is ImportRecords:
             for callback in self.on_foreign_entry:
                 callback(slot, entry)
+        if type(operation) is Puts:
+            for observer in self.on_puts:
+                observer(entry.batch)
         ends_import = type(operation) is ImportRecords and operation.end is not None
         if self._by_slot and (ends_import or type(operation) is _ResetEpochs):
             self._report_skipped_publications(slot)

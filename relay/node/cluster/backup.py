@@ -1,10 +1,12 @@
-"""The ``$backup.…`` procedures, through which ``relay cluster backup`` downloads all replicated data from one node.
+"""The ``$backup.…`` procedures, through which ``relay cluster backup`` downloads all of a cluster's data from one node.
 
-    start     stale ─▶ backup, size        catch up with the cluster and take a snapshot; ``size`` is an estimate
+    start     stale ─▶ backup, size,       catch up with the cluster and take the snapshots; ``size`` is an estimate,
+                       missing             and ``missing`` lists the nodes whose own data a stale backup lacks
     read      backup, offset ─▶ bytes      the next part of the file (``relay.store.backup_file``); empty at the end
     cancel    backup
 
-The caller requests one part after another, so the node holds only one part in memory at a time.
+The file has the keys, then each node's own data (``node_data``), and then the replicas. The caller requests one part
+after another, so the node holds only one part in memory at a time.
 
 These procedures expose the data of all realms (tenants). They therefore have their own prefix, so that permission to
 call ``$raft.…`` does not include them. Only sessions in the realm ``default`` may call them.
@@ -14,9 +16,10 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from threading import Lock
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -27,18 +30,23 @@ from relay.interfaces.backup_records import GroupKeyRecord, KeyRecord, Origin, R
 from relay.keys.kv.internal_keys import describes_cluster
 from relay.keys.kv.state import RESERVED, KeyValueState
 from relay.keys.kv_client import KeyValueClient
+from relay.node.cluster.late_jobs import LateJobs
+from relay.node.cluster.record_stream import RecordStream
 from relay.node.room_checkpoints import checkpoint_records
-from relay.store.backup_file import encode_backup
-from relay.store.sqlite.checkpoint import wal_size
+from relay.store.backup_file import BackupEncoder
 from relay.store.sqlite.tools.records import StoreRecords
 
 if TYPE_CHECKING:
+    from relay.cluster.slots.manager import SlotManager
     from relay.config import Config
+    from relay.node.cluster.node_data import NodeSnapshots
 
 PREFIX: Final = "$backup"
 BACKUPS_MAX: Final = 2
 IDLE_S: Final = 60.0
 """A backup is abandoned if its caller does not call ``read`` for this many seconds."""
+KEEP_S: Final = 10.0
+"""The interval at which the snapshots that wait for their turn are kept open, and their logs are checked."""
 READ_BYTES: Final = 262_144
 LOG_BYTES_MAX: Final = 4 << 30
 """The default limit on the total size of SQLite's write-ahead logs during a backup.
@@ -97,49 +105,71 @@ def iter_backup_records(keys: Sequence[AnyKeyRecord], stores: Sequence[StoreReco
             yield from store.last_values_and_sessions()
 
 
+Source = Callable[[int], Awaitable[bytes]]
+"""Returns up to the given number of further bytes of encoded records, and none at their end."""
+
+
 class BackupStream:
-    """The bytes of one backup. Its methods block, and may be called from different threads."""
+    """The bytes of one backup, whose records come from one source after another.
+
+    Args:
+        close: Releases the sources.
+    """
 
     def __init__(
-        self, keys: Sequence[AnyKeyRecord], paths: Sequence[str], cluster: str, now_s: float, log_bytes_max: int
+        self, origin: Origin, sources: Iterable[Source], close: Callable[[], None], clock: IReactorTime
     ) -> None:
-        with ExitStack() as opened:
-            stores = [opened.enter_context(closing(StoreRecords(path))) for path in paths]
-            self.origin = create_origin(keys, stores, cluster, now_s)
-            self._resources = opened.pop_all()
-        self._paths = paths
-        self._log_bytes_max = log_bytes_max
-        self._frames = encode_backup(self.origin, iter_backup_records(keys, stores))
-        self._buffer = bytearray()
+        self.close = close
+        self._origin = origin
+        self._sources = deque(sources)
+        self._clock = clock
+        self._encoder = BackupEncoder()
         self._offset = 0
-        self._lock = Lock()
+        self._kept_at_s = clock.seconds()
+        self._is_reading = False
 
-    def read(self, offset: int, size: int) -> bytes:
-        """Return the ``size`` bytes at ``offset``, which must be where the previous read ended."""
-        with self._lock:
-            if offset != self._offset:
-                raise errors.Conflict(f"the backup continues at byte {self._offset}, not {offset}; start it again")
-            if sum(map(wal_size, self._paths)) > self._log_bytes_max:
-                raise errors.LimitExceeded(
-                    f"the node's SQLite logs have grown beyond {self._log_bytes_max} bytes during the backup; write "
-                    "it to a faster disk, or raise --log-bytes-max"
-                )
+    async def read(self, offset: int, size: int) -> bytes:
+        """Return the bytes at ``offset``, which must be where the previous read ended, or none at the end."""
+        if offset != self._offset or self._is_reading:
+            raise errors.Conflict(f"the backup continues at byte {self._offset}, not {offset}; start it again")
+        self._is_reading = True  # It stays set after an error, which may have lost some bytes.
+        data = self._encoder.begin(self._origin) if offset == 0 else b""
+        if self._sources:
+            await self._keep_sources()
+            data += await self._read_records(size)
+        self._offset += len(data)
+        self._is_reading = False
+        return data
 
-            while len(self._buffer) < size:
-                frame = next(self._frames, b"")
-                if not frame:
-                    break
-                self._buffer += frame
+    async def _keep_sources(self) -> None:
+        if self._clock.seconds() >= self._kept_at_s + KEEP_S:
+            self._kept_at_s = self._clock.seconds()
+            for source in self._sources:
+                await source(0)
 
-            data = bytes(self._buffer[:size])
-            del self._buffer[:size]
-            self._offset += len(data)
-            return data
+    async def _read_records(self, size: int) -> bytes:
+        while self._sources:
+            data = await self._sources[0](size)
+            if data:
+                return self._encoder.add(data)
+            self._sources.popleft()
+        return self._encoder.end()
 
-    def close(self) -> None:
-        """Release the snapshots."""
-        with self._lock:
-            self._resources.close()
+
+def _open_replicas(
+    keys: Sequence[AnyKeyRecord],
+    paths: Sequence[str],
+    late_jobs: LateJobs,
+    cluster: str,
+    now_s: float,
+    log_bytes_max: int,
+) -> tuple[Origin, RecordStream]:
+    """Take the snapshots of the files at ``paths``. This blocks."""
+    with ExitStack() as opened:
+        stores = [opened.enter_context(closing(StoreRecords(path))) for path in paths]
+        origin = create_origin(keys, stores, cluster, now_s)
+        records = late_jobs.add_to(iter_backup_records((), stores))
+        return origin, RecordStream(records, opened.pop_all(), paths, log_bytes_max)
 
 
 @app.route(PREFIX)
@@ -154,6 +184,8 @@ class BackupProcedures:
         in_thread: Runs a blocking function in another thread.
         now_s: Returns the Unix time.
         key_groups: Returns the clients of all key groups, by name.
+        nodes: Reads the data that each node keeps to itself.
+        slots: The replicas of the Raft groups, unless the node keeps its queues in its own store.
     """
 
     def __init__(
@@ -164,7 +196,9 @@ class BackupProcedures:
         stores: Callable[[bool], Awaitable[Sequence[str]]],
         in_thread: Callable[..., Awaitable[Any]],
         now_s: Callable[[], float],
-        key_groups: Callable[[], Mapping[str, KeyValueClient]] = dict,
+        key_groups: Callable[[], Mapping[str, KeyValueClient]],
+        nodes: NodeSnapshots,
+        slots: SlotManager | None,
     ) -> None:
         assert config.cluster is not None
         self._cluster = config.cluster.name
@@ -176,36 +210,71 @@ class BackupProcedures:
         self._in_thread = in_thread
         self._now_s = now_s
         self._get_key_groups = key_groups
+        self._nodes = nodes
+        self._slots = slots
         self._open_backups: dict[str, tuple[BackupStream, IDelayedCall]] = {}
         self._starting_count = 0
 
     @app.pull
     async def start(self, stale: bool = False, log_bytes_max: int = LOG_BYTES_MAX) -> dict[str, object]:
-        """Start a backup. If ``stale`` is true, use this node's data as it is, even if the node has no quorum."""
+        """Start a backup. If ``stale`` is true, use this node's data as it is, and omit nodes that do not answer."""
         if len(self._open_backups) + self._starting_count >= BACKUPS_MAX:
             raise errors.Full(f"this node is already serving {BACKUPS_MAX} backups; try again later")
 
+        backup = secrets.token_urlsafe(16)
         self._starting_count += 1
         try:
-            paths = await self._get_store_paths(stale)
-            if not stale:
-                await self._keys.read_barrier()
-            state = self._keys.state
-            local_only = [record for record in self._local_keys() if state.keys.get(record.key) is None]
-            keys: list[AnyKeyRecord] = [*key_records(state), *local_only]
-            for group, client in self._get_key_groups().items():
-                if not stale:
-                    await client.read_barrier()
-                keys += group_key_records(group, client.state)
-            stream: BackupStream = await self._read_in_thread(
-                BackupStream, keys, paths, self._cluster, self._now_s(), log_bytes_max
-            )
+            with ExitStack() as opened:
+                # The nodes come first, because a message can move from an outbox to a replicated queue, but not back.
+                opened.callback(self._nodes.close_all, backup)
+                sizes, missing = await self._open_nodes(backup, stale, log_bytes_max)
+
+                with LateJobs(None if stale else self._slots) as late_jobs:
+                    paths = await self._get_store_paths(stale)
+                    keys = await self._read_keys(stale)
+                    origin, replicas = await self._read_in_thread(
+                        _open_replicas, keys, paths, late_jobs, self._cluster, self._now_s(), log_bytes_max
+                    )
+                    opened.callback(replicas.close)
+                    await self._get_store_paths(stale)  # This catches up again, which applies the late jobs.
+
+                key_stream = RecordStream((record for record in keys), ExitStack(), (), log_bytes_max)
+                sources = [
+                    partial(self._read_in_thread, key_stream.read),
+                    *(partial(self._nodes.read_from, node, backup) for node in sizes),
+                    partial(self._read_in_thread, replicas.read),
+                ]
+                stream = BackupStream(origin, sources, opened.pop_all().close, self._clock)
         finally:
             self._starting_count -= 1
 
-        backup = secrets.token_urlsafe(16)
         self._open_backups[backup] = stream, self._clock.callLater(IDLE_S, self._close, backup)
-        return {"backup": backup, "size": stream.origin.size}
+        return {"backup": backup, "size": origin.size + sum(sizes.values()), "missing": missing}
+
+    async def _open_nodes(self, backup: str, stale: bool, log_bytes_max: int) -> tuple[dict[int, int], list[str]]:
+        """Have the nodes open their snapshots. Return the size of each, and why the others are missing."""
+        sizes = {}
+        missing = []
+        for node, result in (await self._nodes.open_all(backup, log_bytes_max)).items():
+            if isinstance(result, errors.RelayError):
+                missing.append(f"the pending events, last-seen times and stored files of node {node} ({result})")
+            else:
+                sizes[node] = result
+        if missing and not stale:
+            raise errors.Unavailable(f"the backup would lack {missing[0]}; start or remove that node, or use --stale")
+        return sizes, missing
+
+    async def _read_keys(self, stale: bool) -> list[AnyKeyRecord]:
+        if not stale:
+            await self._keys.read_barrier()
+        state = self._keys.state
+        local_only = [record for record in self._local_keys() if state.keys.get(record.key) is None]
+        keys: list[AnyKeyRecord] = [*key_records(state), *local_only]
+        for group, client in self._get_key_groups().items():
+            if not stale:
+                await client.read_barrier()
+            keys += group_key_records(group, client.state)
+        return keys
 
     @app.pull
     async def read(self, backup: str, offset: int) -> bytes:
@@ -217,7 +286,7 @@ class BackupProcedures:
         timeout.reset(IDLE_S)
         data: bytes = b""
         try:
-            data = bytes(await self._read_in_thread(stream.read, offset, self._read_bytes))
+            data = await stream.read(offset, self._read_bytes)
             return data
         finally:
             if not data:

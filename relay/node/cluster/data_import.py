@@ -42,6 +42,7 @@ from relay.interfaces.backup_records import (
     GroupKeyRecord,
     HistoryRecord,
     KeyRecord,
+    NodeRecord,
     Origin,
     QueueRecord,
     Record,
@@ -241,15 +242,13 @@ class DataImport:
     async def _raise_terms(self, keys: KeyValueClient, origin: Origin) -> None:
         """Make the fencing tokens of a restored cluster greater than all that its predecessor has issued.
 
-        A token begins with the Raft term. A cluster holds fewer elections than one a second, so the time is above all
-        terms, also those reached after the backup. A single node needs no such jump: its term is 1, and every elected
-        leader's is higher.
+        A token begins with the Raft term, which starts at the time in milliseconds at which a cluster is founded. It
+        therefore needs raising only if the clocks were then behind the time of the backup.
         """
-        term = max(int(time.time()), origin.created_ms // 1000)
 
         async def raise_term(client: KeyValueClient) -> None:
             assert isinstance(client.group, RaftGroup)
-            client.group.skip_to_term(term)
+            client.group.skip_to_term(origin.created_ms)
             await self._retry(client.read_barrier)
 
         async def key_group_clients() -> list[KeyValueClient]:
@@ -272,7 +271,8 @@ class DataImport:
         log.info("importing {path} into the cluster", path=staged.path)
         command = ImportRecords(origin.id, plan is not None, [])
         stored_positions = {slot.number: await self._send(slot, command) for slot in slots}
-        records = staged.records()
+        # The node has taken the nodes' own data at its start (``relay.node.cluster.node_data``).
+        records: Iterator[Record] = (record for record in staged.records() if not isinstance(record, NodeRecord))
         end = ImportEnd(origin.queue_floor)
         if staged.is_backup and plan is not None:
             await self._raise_terms(keys, origin)
@@ -347,6 +347,7 @@ class DataImport:
             if isinstance(record, GroupKeyRecord):
                 by_key_group.setdefault(record.group, []).append(KeyRecord(record.key, record.value))
                 continue
+            assert not isinstance(record, NodeRecord)
             slot = slots.running_group_for(*_routing_key(record))
             if position > stored[slot.number]:
                 by_slot.setdefault(slot, []).append(((position, record), size))

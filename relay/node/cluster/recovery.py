@@ -35,6 +35,7 @@ from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv.state import KeyValueState
 from relay.node.cluster.backup import AnyKeyRecord, create_origin, group_key_records, iter_backup_records, key_records
 from relay.node.cluster.builder import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from relay.node.cluster.node_data import MARKER
 from relay.node.data_layout import (
     CLUSTER_DIRECTORY,
     RECOVERING_DIRECTORY,
@@ -93,6 +94,8 @@ def stage_backup(backup: str, data: str, progress: Progress, keep_tokens: bool =
         revoke_all_tokens(revocations)
         owner.hand_over(str(revocations))
     OsFileSystem().make_directory(str(directory))
+    (directory / MARKER).touch()  # This comes first, so that no node imports the backup without the nodes' data.
+    owner.hand_over(directory / MARKER)
     with open(backup, "rb") as source, open_for_replacement(str(directory / RESTORE)) as copy:
         owner.hand_over(copy.name)
         while chunk := source.read(COPY_BYTES):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -25,6 +24,7 @@ from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.threads import thread_problems
 from relay.protocols.http.streaming import checked_cors_headers
+from relay.store import stored_files
 from relay.util.threads import OwnThreadPool
 from relay.wire import kinds
 from relay.wire.files import STORE
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
 
 log = Logger()
 
-DIRECTORY: Final = "files"
-"""The store's subdirectory of the data directory."""
 THREADS_MAX: Final = 4
 DISABLED_MESSAGE: Final = (
     "this node stores no files; `files: {}` in its configuration, and a restart, enable the file store"
@@ -61,6 +59,7 @@ class FileService(NodeService):
         core = node[CoreService]
         config = node.config
         core.hub.system_procedure_guards[STORE] = self._check_access
+        self._directory = stored_files.directory_of(config.data, config.files)
         if config.files is None:
             return
         from relay.nat.files.procedures import FileProcedures
@@ -68,8 +67,7 @@ class FileService(NodeService):
         from relay.nat.files.store import FileRepository
 
         in_thread = partial(self._threads.run, node.reactor)
-        directory = Path(config.files.directory or Path(config.data, DIRECTORY)).absolute()
-        arguments = config.files, directory, in_thread, core.hub.unix_time, self._notify_recipient
+        arguments = config.files, self._directory, in_thread, core.hub.unix_time, self._notify_recipient
         requests = node.collaborators().peer_requests
         if requests is not None and (config.files.directory or node.worker is not None):
             self.repository = SharedFileRepository(*arguments, requests)
@@ -95,12 +93,14 @@ class FileService(NodeService):
     def startService(self) -> None:
         """Load the metadata of the stored files."""
         super().startService()
-        if self.repository is not None:
-            try:
+        try:
+            if self._node.owns_data:
+                stored_files.use_directory(self._node.config.data, self._directory)
+            if self.repository is not None:
                 self.repository.load()
-            except OSError as error:
-                raise errors.ConfigError(f"files: {error.filename}: {error.strerror}") from None
-            self._threads.start()
+                self._threads.start()
+        except OSError as error:
+            raise errors.ConfigError(f"files: {error.filename}: {error.strerror}") from None
 
     def problems(self) -> list[Problem]:
         """Report a disk that cannot keep up."""

@@ -19,12 +19,13 @@ import os
 import os.path
 import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import Final
 
 from relay.errors import ConfigError
+from relay.store import stored_files
 from relay.store.filesystem import OsFileSystem
 from relay.store.key_log import keys_path_for, stored_key_groups
 from relay.store.sqlite.checkpoint import wal_size
@@ -33,6 +34,7 @@ from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import LOCK_SUFFIX, prepare_schema
 from relay.store.sqlite.rollback_markers import advance_counter, generation_of
 from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, check_file, open_store
+from relay.store.sqlite.tools.files import add_files, extract_files
 from relay.store.sqlite.tools.keys import (
     add_keys,
     create_empty_keys,
@@ -64,8 +66,10 @@ NAME: Final = "relay-%Y%m%dT%H%M%SZ.db"
 """File name for a backup written to a directory. The time is in UTC."""
 
 
-def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tuple[str, CheckReport]:
-    """Back up the store at ``path`` and the file ``revocations`` to ``target``, which is a file or a directory.
+def backup(
+    path: str, target: str, log_bytes_max: int, revocations: Path, file_directories: Iterable[Path] = ()
+) -> tuple[str, CheckReport]:
+    """Back up the store at ``path``, the file ``revocations`` and stored files to ``target``, a file or a directory.
 
     An existing backup with the same name is replaced once the new one is complete. If the new one is damaged, it is
     stored beside the existing one instead, with ``UNVERIFIED_SUFFIX``.
@@ -109,6 +113,13 @@ def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tup
         remove_database(temporary_path)
         raise ConfigError(f"{revocations} cannot be copied to {target}: {error}") from None
 
+    # The files come after the store, so that the backup has every file to which one of its jobs refers.
+    try:
+        add_files(file_directories, temporary_path)
+    except (OSError, sqlite3.Error) as error:
+        remove_database(temporary_path)
+        raise ConfigError(f"the stored files cannot be copied to {target}: {error}") from None
+
     connection = connect(temporary_path, CACHE_BYTES)
     try:
         report = check_database(connection)
@@ -146,13 +157,20 @@ def _read_counter(path: str, name: str) -> int:
 
 
 def restore(
-    source_path: str, path: str, revocations: Path, *, even_if_damaged: bool = False, revokes_tokens: bool = False
+    source_path: str,
+    path: str,
+    revocations: Path,
+    *,
+    files_directory: Path | None = None,
+    even_if_damaged: bool = False,
+    revokes_tokens: bool = False,
 ) -> tuple[str, CheckReport]:
     """Replace the store at ``path`` with the copy at ``source_path``, and add its revocations to ``revocations``.
 
     If root does this, the files go to the owner of the replaced store, or else to the owner of its directory.
 
     Args:
+        files_directory: Where the stored files go. The default is their usual place beside ``revocations``.
         revokes_tokens: Whether to revoke all tokens that have been issued so far.
 
     Returns:
@@ -182,6 +200,11 @@ def restore(
             groups_to_clear = {DEFAULT_GROUP, *stored_key_groups(path)} if has_all_keys(source) else set()
         finally:
             source.close()
+        try:
+            extract_files(new_path, files_directory or revocations.parent / stored_files.DIRECTORY)
+        except (OSError, sqlite3.Error) as error:
+            remove_database(new_path)
+            raise ConfigError(f"the stored files cannot be restored: {error}") from None
         _reset_epochs_in(new_path)
         # This comes first, so that an interrupted restore leaves no list that looks complete.
         if revokes_tokens:

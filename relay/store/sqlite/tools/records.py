@@ -12,8 +12,10 @@ from relay.interfaces.backup_records import (
     ROW_BYTES,
     HistoryRecord,
     IdempotencyRecord,
+    LastSeenRecord,
     LastValueRecord,
     MessageRow,
+    OutboxRecord,
     PublicationRow,
     QueueRecord,
     SessionRecord,
@@ -32,7 +34,7 @@ PART_BYTES: Final = 8192
 Records are small so that they fit in any Raft command.
 """
 LOCAL_QUEUES: Final = ("$webhook.", "$bridge.")
-"""The name prefixes of the outboxes of webhooks and sinks. They belong to one node, so a cluster never takes them."""
+"""The name prefixes of the outboxes of webhooks and sinks. They belong to one node, and are never replicated."""
 
 _CHANNELS: Final = (
     "SELECT r.name, n.name, c.realm, c.channel, c.epoch, c.last, c.used_ms, c.messages_max, c.bytes_max, c.age_ms_max"
@@ -100,7 +102,14 @@ class StoreRecords:
     def histories_and_queues(self) -> Iterator[SlotRecord]:
         """Yield the histories and queues, each followed by its idempotency keys."""
         yield from self._read_histories()
-        yield from self._read_queues()
+        yield from self._read_queues(lambda name: self._with_webhooks or not name.startswith(LOCAL_QUEUES))
+
+    def outboxes_and_last_seen_times(self) -> Iterator[OutboxRecord | LastSeenRecord]:
+        """Yield what a node keeps in its own store even in a cluster."""
+        for record in self._read_queues(lambda name: name.startswith(LOCAL_QUEUES)):
+            if isinstance(record, QueueRecord) and record.rows:
+                yield OutboxRecord(record.realm, record.name, record.rows)
+        yield from map(LastSeenRecord, _split_by_size(self._connection.execute(_LAST_SEEN), lambda row: len(row[1])))
 
     def last_values_and_sessions(self) -> Iterator[SlotRecord]:
         """Yield the last values of channels without history, and the persistent sessions."""
@@ -124,12 +133,12 @@ class StoreRecords:
             for offset, frame in enumerate(unpack(packed, more), last - more):
                 yield PublicationRow(offset, at_ms, expires_ms, frame)
 
-    def _read_queues(self) -> Iterator[SlotRecord]:
+    def _read_queues(self, is_wanted: Callable[[str], bool]) -> Iterator[SlotRecord]:
         execute = self._connection.execute
         last_error = last_errors.OF_MESSAGE if last_errors.has_table(self._connection) else "''"
         waiting_columns = f"{_MESSAGE}, NULL, {last_error}"
         for realm, name, realm_id, queue, last, paused, generation, dead_generation in execute(_QUEUES):
-            if name.startswith(LOCAL_QUEUES) and not self._with_webhooks:
+            if not is_wanted(name):
                 continue
 
             waiting = self._read_verified("messages", waiting_columns, f"m {_OF_QUEUE}", realm_id, queue, generation)

@@ -14,6 +14,7 @@ from relay.store.key_log import keys_path_for, stored_key_groups
 from relay.store.sqlite.file import LOCK_SUFFIX
 from relay.store.sqlite.rollback_markers import record_rollback_time
 from relay.store.sqlite.tools.check import open_store
+from relay.store.sqlite.tools.files import check_files_in_backup
 from relay.store.sqlite.tools.keys import check_keys, check_keys_in_backup, repair_keys
 from relay.store.sqlite.tools.replace import StoreLock
 from relay.store.sqlite.tools.revocations import check_revocations, check_revocations_in_backup, repair_revocations
@@ -30,9 +31,9 @@ def check_side_files(path: str) -> list[str]:
 
 
 def check_side_tables(path: str) -> list[str]:
-    """Describe the damage in the keys and revocations of a backup. Raises the same errors as ``open_store``."""
+    """Describe the damage in the keys, revocations and files of a backup. Raises the errors of ``open_store``."""
     with closing(open_store(path, readonly=True)) as backup:
-        return check_keys_in_backup(backup) + check_revocations_in_backup(backup)
+        return check_keys_in_backup(backup) + check_revocations_in_backup(backup) + check_files_in_backup(backup)
 
 
 def repair_side_files(path: str) -> list[str]:

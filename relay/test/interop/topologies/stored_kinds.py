@@ -7,10 +7,12 @@ prefix of keys or of queues, a shared table, or a record of a backup. Each place
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sqlite3
 import typing
-from contextlib import closing
+import urllib.request
+from contextlib import AsyncExitStack, closing
 from fnmatch import fnmatchcase
 from pathlib import Path
 from unittest.mock import Mock
@@ -18,6 +20,7 @@ from unittest.mock import Mock
 import jwt
 
 import relay
+from relay.client.files.sending import send
 from relay.config.node import DATA_ENTRIES
 from relay.dialects.wamp.codes import PUBLISH, PUBLISHED
 from relay.errors import Gone
@@ -47,8 +50,11 @@ NODE_BACKUP = "a single node's backup"
 CLUSTER_BACKUP = "a cluster's backup"
 
 
-def site_settings(webhook_port):
+def site_settings(webhook_port, broker):
     """Return the settings that the kinds need. Nobody may accept connections on ``webhook_port``."""
+    source = {"name": "orders", "topic": "orders", "channel": "orders.{json.shop}"}
+    sink = {"name": "exports", "channel": "exported", "topic": "exports"}
+    absent_broker = {"kind": "mqtt", "servers": [f"127.0.0.1:{webhook_port}"]}
     webhook = {"name": "audit", "url": f"http://127.0.0.1:{webhook_port}/", "secret": SECRET}
     return {
         "store": {"kind": "sqlite"},
@@ -63,6 +69,8 @@ def site_settings(webhook_port):
         "key_groups": [{"name": "orders"}, {"name": "locks"}],
         "rooms": {"classes": ["relay.test.support.fixtures.card_table:CardTable"]},
         "webhooks": [{**webhook, "events": ["occupied"], "channels": ["audited"]}],
+        "bridges": [broker.section | {"sources": [source], "timeout_s": 60}, absent_broker | {"sinks": [sink]}],
+        "files": {"free_bytes_min": 0},
     }
 
 
@@ -75,11 +83,9 @@ class Kind:
 
     Attributes:
         places: Where it is stored.
-        lost_by: The steps that the manual says it does not survive.
     """
 
     places: tuple[str, ...]
-    lost_by: tuple[str, ...] = ()
 
     def __init__(self, site, case):
         self.site = site
@@ -256,8 +262,7 @@ class Inboxes(Kind):
 
 
 class LastSeenTimes(Kind):
-    places = ("table users",)
-    lost_by = (CLUSTER_BACKUP,)
+    places = ("table users", "record last seen")
 
     async def write(self):
         await (await self.site.connect(token=token("bob"))).close()
@@ -267,10 +272,7 @@ class LastSeenTimes(Kind):
 
 
 class PendingEvents(Kind):
-    """Webhooks and brokers' sinks have the same kind of outbox."""
-
-    places = ("queue $webhook.", "queue $bridge.")
-    lost_by = (CLUSTER_BACKUP,)
+    places = ("queue $webhook.", "record outbox")
 
     async def write(self):
         await self.client.subscribe("audited", print)
@@ -283,6 +285,54 @@ class PendingEvents(Kind):
         return sum(webhook.get("waiting", 0) for webhook in (await self.admin("webhook.list"))["webhooks"])
 
 
+class PendingExports(Kind):
+    places = ("queue $bridge.",)
+
+    async def write(self):
+        await self.client.publish("exported", "row")
+        await self.check()
+
+    async def check(self):
+        await until(self.count_waiting, "the sink's message")
+
+    async def count_waiting(self):
+        (sink,) = (await self.admin("bridge.list", search="exports"))["bridges"]
+        return sink.get("waiting")
+
+
+class UndeliverableMessages(Kind):
+    places = ()
+
+    async def write(self):
+        await until(self.is_source_up, "the source")
+        with MqttSocket(self.site.broker.port, "shop") as shop:
+            shop.request(mqtt.publish("orders", b"no JSON", 1, 1))
+        await self.check()
+
+    async def is_source_up(self):
+        return (await self.admin("bridge.list", search="orders"))["bridges"][0]["state"] == "up"
+
+    async def check(self):
+        await until(lambda: self.jobs("undeliverable.orders"), "the source's dead letter")
+
+
+class StoredFiles(Kind):
+    places = ("file files", "file files/*", "record file")
+    content = bytes(range(256)) * 2500
+
+    async def write(self):
+        path = self.site.node.folder / "report.bin"
+        path.write_bytes(self.content)
+        self.file = await send(self.client, path, "ann", store="always")
+
+    def download(self):
+        with urllib.request.urlopen(self.site.node.page + self.file.path.lstrip("/"), timeout=60) as response:
+            return response.read()
+
+    async def check(self):
+        self.case.assertTrue(self.download() == self.content)
+
+
 class PersistentSessions(Kind):
     places = (
         "table sessions",
@@ -291,21 +341,37 @@ class PersistentSessions(Kind):
         "table session_frames",
         "record session",
     )
+    topic = "alarms"
+    is_shared = False
 
     async def write(self):
         for number in range(CHECKS):
-            with MqttSocket(self.site.node.stream, f"device{number}", clean=False) as device:
-                device.request(mqtt.subscribe(1, "alarms", options=1))
+            topic_filter = f"$share/group{number}/{self.topic}" if self.is_shared else self.topic
+            with MqttSocket(self.site.node.stream, f"{self.topic}{number}", clean=False) as device:
+                device.request(mqtt.subscribe(1, topic_filter, options=1))
                 device.disconnect()
-        with MqttSocket(self.site.node.stream, "sensor") as sensor:
-            sensor.request(mqtt.publish("alarms", b"fire", 1, 1))
+        with MqttSocket(self.site.publishing_node.stream, "sensor") as sensor:
+            self.expect(sensor.request(mqtt.publish(self.topic, b"fire", 1, 1))[0], mqtt.PUBACK)
 
     async def check(self):
-        name = f"device{self.site.checks}"
+        name = f"{self.topic}{self.site.checks}"
         await until(lambda: self.has_session(name), name)
         with MqttSocket(self.site.node.stream, name, clean=False) as device:
             self.case.assertTrue(device.session_present)
             self.expect(device.receive().payload, b"fire")
+
+
+class JournaledMessages(PersistentSessions):
+    """In a cluster, a message from another node reaches a stored session through the journal."""
+
+    topic = "journaled"
+
+
+class SharedSubscriptions(PersistentSessions):
+    """In a cluster, the messages of a shared subscription wait in a queue."""
+
+    topic = "shared"
+    is_shared = True
 
 
 class AcknowledgedMessages(Kind):
@@ -335,19 +401,24 @@ class AcknowledgedMessages(Kind):
 
 class Revocations(Kind):
     places = ("file revoked.jsonl", "keys relay.shared.", "shared table revoked")
+    token_id = "stolen"
 
     async def write(self):
-        await self.admin("token.revoke", token="stolen")
+        await self.admin("token.revoke", token=self.token_id)
 
     async def check(self):
         self.case.assertTrue(await self.is_valid("valid"))
         await until(self.is_revoked, "the revocation")
 
     async def is_revoked(self):
-        return not await self.is_valid("stolen")
+        return not await self.is_valid(self.token_id)
 
     async def is_valid(self, token_id):
         return (await self.admin("token.check", token=token("eve", token_id))).get("valid")
+
+
+class ClusterRevocations(Revocations):
+    token_id = "stolen in the cluster"
 
 
 class Memberships(Kind):
@@ -467,7 +538,51 @@ class Checkpoints(Kind):
         return (await self.admin("room.list")).get("rooms")
 
 
+class Traffic(Kind):
+    """Publishes and enqueues while a backup is made, and moves the jobs on from queue to queue."""
+
+    places = ()
+    queues = tuple(f"stage{number}" for number in range(6))
+
+    async def write(self):
+        self.sent = 0
+        self.backed_up = 0
+
+    async def during_backup(self, back_up):
+        async with AsyncExitStack() as consumers:
+            for queue, following in zip(self.queues, (*self.queues[1:], self.queues[0]), strict=True):
+                await consumers.enter_async_context(self.client.consume(queue, self.mover_to(following), credits=2))
+            for _ in range(10):
+                await self.send()
+            self.backed_up = self.sent
+            backup = asyncio.create_task(asyncio.to_thread(back_up))
+            while not backup.done():
+                await self.send()
+                await asyncio.wait([backup], timeout=0.2)
+            await backup
+
+    def mover_to(self, queue):
+        async def move(job):
+            await self.client.enqueue(queue, job.value)
+
+        return move
+
+    async def send(self):
+        self.sent += 1
+        await self.client.publish("kept.traffic", f"n{self.sent}")
+        await self.client.enqueue(self.queues[0], f"n{self.sent}")
+
+    async def check(self):
+        acknowledged = {f"n{number}" for number in range(1, self.backed_up + 1)}
+        published = {event.value for event in (await self.client.history("kept.traffic", limit=1000)).events}
+        jobs = {job["text"] for queue in self.queues for job in await self.jobs(queue, limit=500)}
+        self.expect((acknowledged - published, acknowledged - jobs), (set(), set()))
+        self.sent = self.backed_up  # The rest may be lost.
+
+
 KINDS = tuple(Kind.__subclasses__())
+CLUSTER_KINDS = JournaledMessages, SharedSubscriptions, ClusterRevocations
+"""What a cluster stores in another way than the single node whose data it has imported."""
 
 _OF_NODE = "belongs to one node, and stays in its data directory"
 _OF_CLUSTER = "describes one cluster, and the next one makes its own"
@@ -482,7 +597,7 @@ NOT_CARRIED = {
     "file relay-*.backup": "is a backup",
     "file relay-*.db": "is a backup",
     "file charts.bin": _OF_NODE,
-    "file files/*": _OF_NODE,
+    "file files.path": _OF_NODE,
     "file identity.key": _OF_NODE,
     "file node.id": _OF_NODE,
     "file plugin-jobs-*.running": _OF_NODE,

@@ -52,7 +52,7 @@ class ClusterTests(SynchronousTestCase):
         call(source, "$keys.jobs.put", key="key", value="job")
         backup = source.folder / "cluster.backup"
         relay("cluster", "backup", "--url", source.tcp, backup)
-        self.assertEqual(backup.read_bytes()[8], 2, "a reader that knows no key groups must refuse the file")
+        self.assertGreater(backup.read_bytes()[8], 1, "a reader that knows no key groups must refuse the file")
         source.stop()
 
         shutil.rmtree(source.folder / "data")

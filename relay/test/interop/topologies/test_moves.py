@@ -5,6 +5,7 @@ import socket
 import sqlite3
 import sys
 from contextlib import closing
+from functools import partial
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -14,6 +15,7 @@ from relay.test.campaigns.cluster_backup import start, wait_until_ready
 from relay.test.interop.topologies import stored_kinds
 from relay.test.interop.topologies.stored_kinds import (
     CLUSTER_BACKUP,
+    CLUSTER_KINDS,
     KINDS,
     NODE_BACKUP,
     TO_CLUSTER,
@@ -25,9 +27,11 @@ from relay.test.interop.topologies.stored_kinds import (
     Keys,
     LastValues,
     Revisions,
+    Traffic,
 )
 from relay.test.support.polling import until
 from relay.test.support.servers import forking
+from relay.test.support.servers.broker_process import MosquittoProcess
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess
@@ -45,7 +49,8 @@ class Site:
     """The kinds of data that an application has stored, and the ``node`` to which it connects now."""
 
     def __init__(self, case, node):
-        self.node = node
+        self.node = self.publishing_node = node
+        self.broker = case.broker
         self.client = None
         self.checks = 0
         self._case = case
@@ -59,25 +64,28 @@ class Site:
         self._for_each(kinds, "write", "writing")
         self._kinds += kinds
 
+    def back_up(self, *arguments):
+        traffic = [kind for kind in self._kinds if isinstance(kind, Traffic)]
+        self._for_each(traffic, "during_backup", "during the backup", partial(run_command, *arguments))
+
     def use_after_backup(self):
         self._for_each(self._kinds, "before_loss", "after the backup")
 
     def check(self, step, node):
         wait_until_ready(node)
         self.node = node
-        self._kinds = [kind for kind in self._kinds if step not in kind.lost_by]
         self._for_each(self._kinds, "check", f"after {step}")
         self._case.assertNotIn("Traceback", node.log)
         self.checks += 1
 
-    def _for_each(self, kinds, method, when):
+    def _for_each(self, kinds, method, when, *arguments):
         failures = []
 
         async def run():
             async with await self.connect() as self.client:
                 for kind in kinds:
                     try:
-                        await asyncio.wait_for(getattr(kind, method)(), STEP_S)
+                        await asyncio.wait_for(getattr(kind, method)(*arguments), STEP_S)
                     except Exception as error:  # noqa: BLE001 - reported below, together with the other kinds
                         failures.append(f"{type(kind).__name__}, {when}: {error!r}")
 
@@ -89,7 +97,8 @@ class MoveTests(SynchronousTestCase):
     def setUp(self):
         unanswered = self.closing(socket.socket())
         unanswered.bind(("127.0.0.1", 0))
-        self.settings = stored_kinds.site_settings(unanswered.getsockname()[1])
+        self.broker = self.closing(MosquittoProcess()).start()
+        self.settings = stored_kinds.site_settings(unanswered.getsockname()[1], self.broker)
 
     def closing(self, resource):
         self.addCleanup(resource.close)
@@ -113,8 +122,8 @@ class MoveTests(SynchronousTestCase):
         backup = node.folder / "backup.db"
         node.stop()
         self.assert_every_place_is_known(data)
-        run_command("store", "backup", data, backup)
         node.start()
+        site.back_up("store", "backup", data, backup)
         site.use_after_backup()
         node.stop()
 
@@ -146,14 +155,16 @@ class MoveTests(SynchronousTestCase):
             start(*cluster.nodes.values())
             wait_until_ready(*cluster.nodes.values())
             site.check(TO_CLUSTER, cluster.nodes[2])
-            run_command("cluster", "backup", backup, "--url", cluster.url(3))
+            site.publishing_node = cluster.nodes[1]
+            site.write(CLUSTER_KINDS)
+            site.back_up("cluster", "backup", backup, "--url", cluster.url(3))
             site.use_after_backup()
 
         backup_of_one_group = other.folder / "one-group.backup"
         with closing(ClusterProcesses(**self.settings, cluster={"data_groups": 1})) as cluster:
             self.restore(backup, cluster, group_count=1)
             site.check(CLUSTER_BACKUP, cluster.nodes[3])
-            run_command("cluster", "backup", backup_of_one_group, "--url", cluster.url(2))
+            site.back_up("cluster", "backup", backup_of_one_group, "--url", cluster.url(2))
             site.use_after_backup()
 
         with closing(ClusterProcesses(**self.settings)) as cluster:
@@ -161,7 +172,7 @@ class MoveTests(SynchronousTestCase):
             site.check(CLUSTER_BACKUP, cluster.nodes[3])
 
     def restore(self, backup, cluster, group_count):
-        run_command("cluster", "restore", backup, cluster.nodes[1].config["data"])
+        run_command("cluster", "restore", backup, cluster.nodes[3].config["data"])
         start(*cluster.nodes.values())
         wait_until_ready(*cluster.nodes.values())
         replicas = slots_directory(cluster.nodes[3].config["data"]).glob("*.db")
@@ -196,6 +207,20 @@ class MoveTests(SynchronousTestCase):
         node.config["data"] = site.node.config["data"]
         site.check(TO_CLUSTER, node.start())
 
+    def test_empty_stores_repeat_no_revisions_or_fencing_tokens(self):
+        site = Site(self, self.closing(NodeProcess(self.settings)).start())
+        site.write([FencingTokens])
+        first_revisions = []
+        for is_cluster in (False, False, True, True):
+            site.node.stop()
+            if is_cluster:
+                node = self.closing(ClusterProcesses(1, **self.settings)).nodes[1]
+            else:
+                node = self.closing(NodeProcess(self.settings))
+            site.check("a start with an empty store", node.start())
+            first_revisions.append(asyncio.run(write_key(node)))
+        self.assertEqual(first_revisions, sorted(set(first_revisions)))
+
     def test_fencing_tokens_keep_increasing_after_a_repair(self):
         site = Site(self, self.closing(NodeProcess(self.settings)).start())
         site.write([FencingTokens])
@@ -217,3 +242,8 @@ async def use_up_job_numbers(node):
             job = await client.enqueue("tracked", "cancelled", track=True)
             await client.cancel_job(job.handle)
         await client.enqueue("tracked", "someday", delay_s=3000)
+
+
+async def write_key(node):
+    async with await connect(node.tcp) as client:
+        return await client.keys.put("stock", "17")

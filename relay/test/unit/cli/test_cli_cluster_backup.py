@@ -17,6 +17,7 @@ from relay.core.auth.revocation_entries import EVERYBODY
 from relay.core.auth.revocation_file import FILE, read_file
 from relay.errors import ConfigError
 from relay.interfaces.backup_records import HistoryRecord, KeyRecord, Origin, PublicationRow
+from relay.node.cluster.node_data import MARKER
 from relay.node.data_layout import RECOVERING_DIRECTORY, check_data_directory, is_replicated, slots_directory
 from relay.store.backup_file import BadBackup, encode_backup, verify
 from relay.store.sqlite.store import SqliteStore
@@ -47,7 +48,7 @@ class BackupCommandTests(SynchronousTestCase):
         frames = self.frames
         flipped = [whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :] for at in range(len(whole))]
         truncated = [whole[:at] for at in range(len(whole))]
-        for content in (*flipped, *truncated, whole + b"x", b"".join(frames[:2] + frames[3:])):
+        for content in (*flipped, *truncated, whole + b"x", b"".join(frames[:1] + frames[2:])):
             self.backup.write_bytes(content)
             self.assertRaises(BadBackup, verify, str(self.backup))
 
@@ -111,6 +112,7 @@ class BackupCommandTests(SynchronousTestCase):
     def test_root_recovers_for_the_owner_of_the_data_directory(self):
         require("root")
         self.relay("cluster", "restore", "--keep-tokens", self.backup, self.data)
+        (slots_directory(self.data) / MARKER).unlink()  # A recovery makes none.
         slots_directory(self.data).parent.rename(Path(self.data) / RECOVERING_DIRECTORY)
         os.chown(self.data, 65534, 65534)
         self.relay("cluster", "recover", self.data)

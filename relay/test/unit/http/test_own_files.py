@@ -26,9 +26,9 @@ from relay.http.site import Site
 from relay.node import core, data_layout, key_files
 from relay.node.checks.warnings import notes
 from relay.node.cluster import builder
-from relay.node.nat import files
 from relay.node.nat.proxy import service as proxy_service
 from relay.node.workers.control_channel import config_from_fd, config_to_fd
+from relay.store import stored_files
 from relay.store.key_log import keys_file_name
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.source_tree import modules, within
@@ -112,8 +112,9 @@ class SettingTests(ProjectCase):
             f"{builder.MEMBER_DIRECTORY}/identity.json",
             f"{data_layout.CLUSTER_DIRECTORY}/identity.json",
             f"{data_layout.RECOVERING_DIRECTORY}/slots/1.db",
-            f"{files.DIRECTORY}/{UPLOAD}",
-            f"{files.DIRECTORY}/{UPLOAD}.json",
+            f"{stored_files.DIRECTORY}/{UPLOAD}",
+            stored_files.POINTER,
+            f"{stored_files.DIRECTORY}/{UPLOAD}.json",
             f"{proxy_service.DIRECTORY}/tables.json",
         )
         self.assert_private(*self.create(*(f"data/{name}" for name in names)))

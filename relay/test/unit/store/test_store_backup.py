@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from click.testing import CliRunner
 from twisted.trial.unittest import TestCase
 
@@ -18,10 +20,12 @@ from relay.core.auth.revocation_entries import EVERYBODY, Revocation
 from relay.core.auth.revocation_file import encode_lines, read_file
 from relay.core.journal.entries import JOURNAL_REALM
 from relay.core.queues.registry import SINKS, WEBHOOKS
-from relay.interfaces.backup_records import HistoryRecord, QueueRecord
+from relay.interfaces.backup_records import FileRecord, HistoryRecord, QueueRecord
 from relay.interfaces.records import HistoryAppend, HistoryQuery, QueuePut, Retention
+from relay.store import stored_files
 from relay.store.backup_file import Contents
 from relay.store.sqlite import store as sqlite
+from relay.store.sqlite.checksums import checksum
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools import backup
@@ -157,6 +161,55 @@ class BackupTests(TestCase):
         for name in ("jobs", f"{SINKS}a"):
             contents.add(QueueRecord("r", name, paused=False, rows=[], last=1))
         self.assertEqual(contents, Contents(queues=1))
+
+    def back_up_files(self, directory: Path) -> None:
+        """Back up a store with one complete file and one unfinished upload."""
+        self.open_store().stop()
+        complete = FileRecord("a" * 16, b"content", b'{"whole": true}')
+        stored_files.write_files(directory, [complete, FileRecord("b" * 16, b"cont", b"{}")])
+        stored_files.use_directory(self.directory, directory.absolute())
+        self.assertEqual(self.run_command("backup", self.directory, self.copy)[0], 0)
+
+    def test_complete_files_are_restored(self) -> None:
+        self.back_up_files(Path(self.directory, "files"))
+        data = self.mktemp()
+        self.assertEqual(self.run_command("restore", self.copy, data)[0], 0)
+        restored = {path.name: path.read_bytes() for path in Path(data, "files").iterdir()}
+        self.assertEqual(restored, {"a" * 16: b"content", "a" * 16 + ".json": b'{"whole": true}'})
+
+    def test_files_on_another_volume_need_no_configuration(self) -> None:
+        self.back_up_files(Path(self.mktemp()))
+        data = self.mktemp()
+        self.run_command("restore", self.copy, data)
+        volume = Path(self.mktemp())
+        stored_files.use_directory(data, volume)
+        self.assertEqual(((volume / ("a" * 16)).read_bytes(), os.listdir(Path(data, "files"))), (b"content", []))
+
+    def test_backup_fails_if_the_volume_of_the_files_is_missing(self) -> None:
+        volume = Path(self.mktemp())
+        self.back_up_files(volume)
+        shutil.rmtree(volume)
+        self.assertIn("stored files cannot be copied", self.run_command("backup", self.directory, self.copy)[1])
+
+    def assert_restore_is_refused(self, statement: str, *parameters: object) -> None:
+        self.back_up_files(Path(self.directory, "files"))
+        with closing(sqlite3.connect(self.copy)) as copy, copy:
+            copy.execute(statement, parameters)
+        status, output = self.run_command("restore", self.copy, self.mktemp())
+        self.assertEqual(status, 2)
+        self.assertIn("of the stored files", output)
+
+    def test_damaged_file_is_not_restored(self) -> None:
+        record = msgspec.msgpack.encode(FileRecord("a" * 16, b"changed"))
+        self.assert_restore_is_refused("UPDATE stored_files SET record = ? WHERE position = 1", record)
+
+    def test_incomplete_file_is_not_restored(self) -> None:
+        self.assert_restore_is_refused("DELETE FROM stored_files WHERE position = 2")
+
+    def test_file_whose_id_is_a_path_is_not_restored(self) -> None:
+        record = msgspec.msgpack.encode(FileRecord("../" + "a" * 16, b"content", b"{}"))
+        statement = "UPDATE stored_files SET record = ?, checksum = ? WHERE position = 1"
+        self.assert_restore_is_refused(statement, record, checksum(record, 1))
 
     def test_backup_restores_into_new_directory(self) -> None:
         store = self.open_store()

@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import msgspec
+from msgspec import structs
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
@@ -18,29 +19,35 @@ from relay.cluster.slots.manager import SLOT_COUNT, SLOT_MAP_KEY, SlotMap, _deco
 from relay.cluster.slots.orphaned_sessions import group_for_device
 from relay.config import Config
 from relay.config.cluster import Cluster
+from relay.config.file_store import FileStore
 from relay.config.store import Store
 from relay.core.queues.tracking.ends import JobEnd, end_log_of
 from relay.errors import ConfigError, Conflict, Full, Gone, LimitExceeded, NotFound, Unavailable
-from relay.interfaces.backup_records import KeyRecord
+from relay.interfaces.backup_records import FileRecord, KeyRecord
 from relay.interfaces.last_runs import LAST_RUN_KEY
-from relay.interfaces.records import DEAD, RETRY, HistoryAppend, QueuePut, QueueSettlement, Retention
+from relay.interfaces.records import ACKED, DEAD, RETRY, HistoryAppend, QueuePut, QueueSettlement, Retention
 from relay.interfaces.slot_commands import SessionRow, SetLastValues, UpdateSessions, ValueRow
 from relay.keys.kv.commands import Command, Grant, Pair, Put, Txn, encode
 from relay.keys.procedures import KeyValueProcedures
-from relay.node.cluster import backup, data_import
+from relay.node.cluster import backup, data_import, late_jobs
 from relay.node.cluster.backup import BackupProcedures
 from relay.node.cluster.data_import import DataImport
+from relay.node.cluster.node_data import NodeSnapshots
 from relay.node.cluster.recovery import stage_backup
 from relay.node.data_layout import slots_directory
 from relay.node.local_keys.moving import key_files, stage_keys
+from relay.store import backup_file
 from relay.store.key_log import KeyLogFile
 from relay.store.sqlite.replica.imports import HOLDER
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import check_file
 from relay.store.sqlite.tools.export import StagedData, count_histories_and_queues, stage_for_import
+from relay.store.sqlite.tools.records import StoreRecords
+from relay.store.stored_files import write_files
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
 from relay.test.support.requirements import require
+from relay.util.coroutines import defer_outcome
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.job_tracking import TRACKING_LABEL
@@ -460,19 +467,49 @@ class RenumberedJobTests(ImportCase):
         self.assertEqual(self.forwardings(), [])
 
 
+class LoopbackRequests:
+    """The requests of a node that has no link to any other."""
+
+    peers = list
+
+    def __init__(self, node):
+        self.node = node
+        self._handlers = {}
+
+    def register(self, method, content_type, handler):
+        self._handlers[method] = handler
+
+    async def call(self, node, method, content, result_type, timeout_s):
+        return await self._handlers[method](content)
+
+    async def call_each(self, nodes, *request):
+        return [await self.call(node, *request) if node == self.node else Unavailable("no link") for node in nodes]
+
+
 class BackupTests(ImportCase):
     """The ``$backup`` procedures, and restoring what they produce."""
+
+    members = ()
+    node_config = Config(store=Store(kind="memory"))
 
     def procedures(self, node):
         member = self.cluster.nodes[node]
 
         async def paths(stale):
+            for slot in member.slots:
+                if not slot.store.damage:  # The backup itself must find damage that the replica has not noticed.
+                    await defer_outcome(slot.catch_up)
             return [view.path for view in member.views]
 
         self.cluster.groups.run(0.5)
         self.patch(backup, "READ_BYTES", 5000)
         config = Config(cluster=Cluster(name="c"))
-        procedures = BackupProcedures(config, member.keys, list, paths, self.in_thread(node), lambda: NOW_MS / 1000)
+        in_thread = self.in_thread(node)
+        requests = LoopbackRequests(node)
+        nodes = NodeSnapshots(self.node_config, requests, lambda: self.members, bool, in_thread, member.keys.clock)
+        procedures = BackupProcedures(
+            config, member.keys, list, paths, in_thread, lambda: NOW_MS / 1000, dict, nodes, member.slots
+        )
         self.addCleanup(procedures.stop)
         return procedures
 
@@ -517,7 +554,7 @@ class BackupTests(ImportCase):
         self.assertEqual(
             str(contents),
             "480 publications in 4 channels; 1 messages and 0 dead letters in 1 queues; 1 last values; 1 sessions; "
-            "2 keys",
+            "2 keys; 0 pending events; 0 files",
         )
 
         new = self.cluster
@@ -546,6 +583,74 @@ class BackupTests(ImportCase):
         old.nodes[1].keys.group.skip_to_term(1000)
         self.restore(path, 3)
         self.assertGreater(min(node.keys.group.term for node in self.cluster.nodes.values()), 1000)
+
+    def test_job_that_moves_between_the_snapshots_is_kept(self):
+        cluster = self.new_cluster()
+        queues = {cluster.slot(1, f"q{number}").store.path: f"q{number}" for number in range(20)}
+        first, second, third = (queues[view.path] for view in cluster.nodes[1].views)
+        job = self.enqueue(1, third, b"job")
+
+        def move(job, queue):
+            moved = self.enqueue(1, queue, b"job", key="once", digest=9)
+            settlement = QueueSettlement("r", job.queue, job.number, ACKED)
+            self.outcome(lambda done: cluster.nodes[1].queues.settle([settlement], done))
+            self.assertEqual(self.messages(1, job.queue), [])
+            return moved
+
+        def take_snapshot(path):
+            if queues[path] == third:
+                move(move(job, second), first)
+            return StoreRecords(path)
+
+        self.patch(backup, "StoreRecords", take_snapshot)
+        self.restore(self.download(1), 3)
+        self.assertEqual([stored.frame for stored in self.messages(1, first)], [b"job"])
+        self.assertTrue(self.enqueue(1, first, b"job", key="once", digest=9).repeated)
+
+    def test_backup_fails_if_too_many_jobs_arrive_during_the_snapshots(self):
+        self.new_cluster()
+
+        def take_snapshot(path):
+            self.enqueue(1, "jobs", b"job")
+            return StoreRecords(path)
+
+        self.patch(backup, "StoreRecords", take_snapshot)
+        self.patch(late_jobs, "BYTES_MAX", 1)
+        self.assertIn("try again", str(self.assertRaises(Unavailable, self.download, 1)))
+
+    def test_backup_fails_without_the_data_of_a_node(self):
+        self.new_cluster()
+        self.members = [1, 2]
+        self.assertRegex(str(self.assertRaises(Unavailable, self.download, 1)), "files of node 2 .*--stale")
+
+    def test_stale_backup_names_the_missing_node(self):
+        self.new_cluster()
+        self.members = [1, 2]
+        (omission,) = self.run_coroutine(self.procedures(1).start(stale=True))["missing"]
+        self.assertIn("node 2 (no link)", omission)
+
+    def test_shared_directory_of_files_is_read_by_one_node(self):
+        cluster = self.new_cluster()
+        directory = Path(self.mktemp())
+        write_files(directory, [FileRecord("a" * 16, b"content", b'{"whole": true}')])
+        config = structs.replace(self.node_config, files=FileStore(directory=str(directory)))
+        contents = []
+        for node in (1, 2):
+            clock = cluster.nodes[node].keys.clock
+            snapshots = NodeSnapshots(config, LoopbackRequests(node), list, bool, self.in_thread(node), clock)
+            self.addCleanup(snapshots.stop)
+            self.run_coroutine(snapshots.open_all("nightly", 1 << 30))
+            contents.append(self.run_coroutine(snapshots.read_from(node, "nightly", 1000)))
+        self.assertEqual([b"content" in content for content in contents], [True, False])
+
+    def test_backups_of_earlier_versions_are_restored(self):
+        for version in (1, 2):
+            self.new_cluster().publish(1, "c0", b"kept")
+            patch = self.patch(backup_file, "VERSION", version)
+            path = self.download(1)
+            patch.restore()
+            self.restore(path, 3)
+            self.assertEqual(self.history(2, "c0"), [(1, b"kept")])
 
     def test_backup_reads_only_what_it_contains(self):
         """A scan of the whole file in one step would outlast the caller's timeout, and block ``cancel``."""
