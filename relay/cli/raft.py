@@ -171,7 +171,7 @@ def member_add(**options: Any) -> None:
 @click.argument("node", type=click.IntRange(min=1))
 @connection
 def member_promote(**options: Any) -> None:
-    """Promote the learner NODE to a voter, once it has caught up."""
+    """Promote the learner NODE to a voter, once it has caught up in every Raft group."""
     _run("member_promote", options)
 
 

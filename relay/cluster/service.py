@@ -395,10 +395,17 @@ class ClusterService(Service):
 
     def is_reported_as_removed(self) -> bool:
         """Return whether most of the other voters say that this node was removed. One alone may be out of date."""
-        if self.groups is None or self.groups.groups[KV_GROUP].leader:
+        if self.groups is None:
             return False
-        other_voters = set(self.groups.groups[KV_GROUP].status().voters) - {self.identity.node}
+        status = self.groups.groups[KV_GROUP].status()
+        if status.leader and status.node in (*status.voters, *status.learners):
+            return False
+        other_voters = set(status.voters) - {status.node}
         return 2 * len(other_voters & self._removal_witnesses) > len(other_voters)
+
+    def was_member(self, node: NodeId) -> bool:
+        """Return whether ``node`` is known to be a current or former member."""
+        return self._removed_nodes is not None and node in self._removed_nodes.ever_members
 
     def abort(self, why: str) -> None:
         """Log ``why`` and shut the node down."""

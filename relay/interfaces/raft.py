@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from zope.interface import Attribute, Interface
 
@@ -12,6 +12,10 @@ if TYPE_CHECKING:
 
     from relay.cluster.raft.types import Entry
     from relay.errors import RelayError
+
+MemberChange = Literal["add", "promote", "remove"]
+MEMBER_CHANGE_S_MAX: Final = 9.0
+"""How long a change of the members waits for the Raft groups. This is less than the command line's timeout."""
 
 
 class IStateMachine(Interface):
@@ -146,21 +150,6 @@ class IRaftGroup(Interface):
 
         A follower forwards the request to the leader. The request succeeds when the chosen node is known to be the
         leader, and fails if that has not happened after two election timeouts.
-        """
-
-    def add_learner(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Add ``node`` as a non-voting member. ``done`` receives the new membership. Leader only."""
-
-    def promote(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Promote a learner to voter. Fails with ``Conflict`` if it has not caught up. Leader only."""
-
-    def remove(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Remove ``node`` from the group. Leader only.
-
-        This fails with a temporary ``Conflict`` if ``node`` is a voter and the leader cannot reach a majority of the
-        other voters.
-
-        The node's ID is never reused. A node that starts with a new disk gets a new ID.
         """
 
     def take_snapshot(done: Callable[[Any, RelayError | None], object]) -> None:

@@ -38,7 +38,7 @@ denied, and a request for a prefix skips them.
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import closing
 from typing import Annotated, Final, Literal
 
@@ -47,6 +47,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from relay import app, errors
 from relay.cluster.raft.types import ConfState
+from relay.interfaces.raft import MemberChange
 from relay.keys.kv import commands, elections
 from relay.keys.kv.internal_keys import covers_internal, is_internal
 from relay.keys.kv_client import KeyValueClient
@@ -68,6 +69,8 @@ PREFIX: Final = "$raft"
 
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Text = Annotated[str, Meta(max_length=4096)]
+ChangeMembers = Callable[[MemberChange, int, bool], Awaitable[ConfState]]
+"""Adds, promotes or removes a node. The last argument forces a removal."""
 
 
 class PairResponse(msgspec.Struct, omit_defaults=True):
@@ -466,42 +469,40 @@ class ClusterProcedures(LogProcedures):
     """Adds the procedures that change the cluster's membership.
 
     Args:
-        force_remove: Replaces the group's ``remove`` for a forced removal, if the group checks its majority.
+        change_members: Carries out a change, or is None outside a cluster.
     """
 
     def __init__(
-        self,
-        keys: KeyValueClient,
-        status: Callable[[], dict[str, object]],
-        force_remove: Callable[..., None] | None = None,
+        self, keys: KeyValueClient, status: Callable[[], dict[str, object]], change_members: ChangeMembers | None = None
     ) -> None:
         super().__init__(keys, status)
-        self._force_remove = force_remove or keys.group.remove
+        self._change_members = change_members
 
     @app.pull
     async def member_add(self, request: NodeRequest) -> dict[str, object]:
         """Add a node as a learner, which receives the log but does not vote."""
-        return _members_response(await as_deferred(lambda done: self._group.add_learner(request.node, done)))
+        return await self._change("add", request.node)
 
     @app.pull
     async def member_promote(self, request: NodeRequest) -> dict[str, object]:
-        """Make a learner a voter. The learner must have caught up with the log."""
-        return _members_response(await as_deferred(lambda done: self._group.promote(request.node, done)))
+        """Make a learner a voter. The learner must have caught up in every Raft group."""
+        return await self._change("promote", request.node)
 
     @app.pull
     async def member_remove(self, request: _RemovalRequest) -> dict[str, object]:
         """Remove a node permanently. A removal that would lose the majority is refused, unless it is forced."""
-        remove = self._force_remove if request.force else self._group.remove
-        return _members_response(await as_deferred(lambda done: remove(request.node, done)))
+        return await self._change("remove", request.node, request.force)
+
+    async def _change(self, change: MemberChange, node: int, force: bool = False) -> dict[str, object]:
+        if self._change_members is None:
+            raise errors.Unsupported("this node is not in a cluster (cluster is not configured)")
+        state = await self._change_members(change, node, force)
+        return {"members": {"voters": state.voters, "learners": state.learners, "outgoing": state.voters_outgoing}}
 
 
 def _check_key(key: str) -> None:
     if is_internal(key):
         raise errors.Denied(f"{key} is one of relay's internal keys, which clients cannot use; choose another name")
-
-
-def _members_response(members: ConfState) -> dict[str, object]:
-    return {"members": {"voters": members.voters, "learners": members.learners, "outgoing": members.voters_outgoing}}
 
 
 # --- wire conversions ---------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from relay.keys.kv.commands import Limits, Operation, Result, SetLimits
 from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv_client import EpochReader, KeyValueClient
 from relay.keys.lease_clock import LeaseClock
-from relay.keys.procedures import ClusterProcedures, KeyValueProcedures, LogProcedures
+from relay.keys.procedures import ChangeMembers, ClusterProcedures, KeyValueProcedures, LogProcedures
 from relay.wire.key_groups import procedure_prefix
 
 Provide = Callable[[object, str], object]
@@ -89,15 +89,15 @@ class DefaultKeysReplica(KeyReplica):
     """This process's copy of the default keys."""
 
     def provide_procedures(
-        self, provide: Provide, describe_log: DescribeLog, force_remove: Callable[..., None] | None = None
+        self, provide: Provide, describe_log: DescribeLog, change_members: ChangeMembers | None = None
     ) -> None:
-        """Pass the ``$raft`` procedures to ``provide``. ``force_remove`` is as for ``ClusterProcedures``."""
+        """Pass the ``$raft`` procedures to ``provide``. ``change_members`` is as for ``ClusterProcedures``."""
 
         def status() -> dict[str, object]:
             return {**describe_log(), **self.keys.statistics()}
 
         provide(KeyValueProcedures(self.keys), "")
-        provide(ClusterProcedures(self.keys, status, force_remove), "")
+        provide(ClusterProcedures(self.keys, status, change_members), "")
 
 
 class KeyGroupReplica(KeyReplica):

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Literal, Protocol
+from typing import Protocol
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import cluster as schema
 from relay.admin.schema.cluster import ChangeMember, ClusterShown, HandedOver, HandOver, MembersChanged, ShowCluster
 from relay.admin.schema.status import STATUS, AskStatus, ClusterStatus, NodeHealth, View
 from relay.errors import Unsupported
+from relay.interfaces.raft import MemberChange
 from relay.util.node_ids import NodeId
-
-Change = Literal["add", "promote", "remove"]
 
 
 class ClusterBackend(Protocol):
@@ -34,8 +33,8 @@ class ClusterBackend(Protocol):
         Return the new leader's number, or raise ``RelayError``.
         """
 
-    def change(self, change: Change, node: NodeId, force: bool = False) -> Awaitable[MembersChanged]:
-        """Add, promote or remove ``node``. This must run on the leader. Raise ``RelayError`` on failure.
+    def change(self, change: MemberChange, node: NodeId, force: bool = False) -> Awaitable[MembersChanged]:
+        """Add, promote or remove ``node`` in every Raft group. This must run on the leader. Raises ``RelayError``.
 
         ``force`` allows a removal that would lose the majority.
         """
@@ -68,7 +67,7 @@ class ClusterOperations:
         leader = await self._require_cluster(caller).transfer_leadership(request.node, request.group)
         return HandedOver(leader=str(leader))
 
-    async def _change(self, change: Change, request: ChangeMember, caller: Caller) -> MembersChanged:
+    async def _change(self, change: MemberChange, request: ChangeMember, caller: Caller) -> MembersChanged:
         return await self._require_cluster(caller).change(change, request.node, request.force)
 
     def _require_cluster(self, caller: Caller) -> ClusterBackend:

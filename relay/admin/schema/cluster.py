@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 
 from relay.admin.schema.base import Operation, Reply, Request, field
 from relay.config.types import WHOLE_MAX
+from relay.interfaces.raft import MEMBER_CHANGE_S_MAX
 
 
 class ShowCluster(Request, frozen=True, kw_only=True):
@@ -101,6 +102,10 @@ class ChangeMember(Request, frozen=True, kw_only=True):
         bool, field(2, "only for a removal: go ahead even if too few voters would be reachable to accept writes")
     ] = False
 
+    def expected_duration_s(self) -> float:
+        """Return how long the leader may wait for the Raft groups."""
+        return MEMBER_CHANGE_S_MAX
+
 
 class MembersChanged(Reply, frozen=True, kw_only=True):
     """The members of the cluster after the change."""
@@ -136,7 +141,7 @@ ADD_MEMBER: Final = Operation(
 )
 PROMOTE_MEMBER: Final = Operation(
     name="cluster.promote",
-    about="Promote a non-voting member that has caught up to a voter.",
+    about="Promote a non-voting member to a voter, once it has caught up in every Raft group.",
     request=ChangeMember,
     reply=MembersChanged,
     permission="admin",
@@ -145,7 +150,7 @@ PROMOTE_MEMBER: Final = Operation(
 )
 REMOVE_MEMBER: Final = Operation(
     name="cluster.remove",
-    about="Remove a node from the cluster permanently; its number cannot be reused.",
+    about="Remove a node permanently; its number cannot be reused. Stop it only once this has succeeded.",
     request=ChangeMember,
     reply=MembersChanged,
     permission="admin",

@@ -195,22 +195,10 @@ def running_voters() -> set[int]:
     return set(map(int, voters))
 
 
-def _role_of(number: str) -> str:
-    """Return ``voter``, ``learner`` or ""."""
-    first_group = operate("cluster.show")["groups"][0]
-    return next((role for role in ("voter", "learner") if number in first_group.get(f"{role}s", ())), "")
-
-
-def _wait_until_all_groups_agree() -> None:
-    deadline = time.monotonic() + WAIT_S_MAX
-    while True:
-        groups = operate("cluster.show")["groups"]
-        voters = set(groups[0]["voters"])
-        if all(set(group["voters"]) == voters and not group.get("outgoing") for group in groups):
-            return
-        if time.monotonic() > deadline:
-            raise Refusal("the new voters have not reached every Raft group; stop no node, and run the script again")
-        time.sleep(POLL_S)
+def _is_member(number: str) -> bool:
+    """Return whether any Raft group has the node."""
+    groups = operate("cluster.show")["groups"]
+    return any(number in (*group.get("voters", ()), *group.get("learners", ())) for group in groups)
 
 
 def _listed(numbers: set[int]) -> str:
@@ -377,19 +365,16 @@ def check_lost(*numbers: str) -> None:
 
 def admit(number: str) -> None:
     """Make a node a voter, once it has copied the data."""
-    if not _role_of(number):
+    if not _is_member(number):
         operate("cluster.add", node=int(number))
-    if _role_of(number) != "voter":
-        operate("cluster.promote", node=int(number))
-    _wait_until_all_groups_agree()
+    operate("cluster.promote", node=int(number))
 
 
 def remove(*numbers: str) -> None:
     """Remove these nodes from the cluster, if it still has them."""
     for number in numbers:
-        if _role_of(number):
+        if _is_member(number):
             operate("cluster.remove", node=int(number))
-        _wait_until_all_groups_agree()
 
 
 COMMANDS: Final[dict[str, Callable[..., None]]] = {

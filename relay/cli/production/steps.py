@@ -37,14 +37,12 @@ def _drop_hosts(site: Site, previous: Site, operator: Operator) -> Iterator[Step
     for node in dropped:
         if has_voters:
             yield [
-                f"First take {node.host} out of the cluster, as `relay raft member remove {node.number}` does on the "
-                "leader. The hosts refuse the new files until then. If you have left it out by mistake, list it again:",
+                f"First take {node.host} out of the cluster, and repeat this until it succeeds. The hosts refuse the "
+                "new files until then. If you have left it out by mistake, list it again:",
                 _as_operator(site, operator, f"cluster remove --node {node.number}"),
             ]
         if previous.hosts:
             yield [f"If {node.host} still runs its node, stop that there as root:", "systemctl disable --now relay"]
-        if has_voters:
-            yield ["Wait until the others have taken over:", _as_operator(site, operator, "cluster status --wait 600")]
 
 
 def _as_operator(site: Site, operator: Operator, command: str) -> str:

@@ -18,7 +18,7 @@ from relay.interfaces import IRaftGroup
 from relay.keys.key_quota import with_shared_space
 from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv_client import KeyValueClient
-from relay.keys.procedures import PREFIX
+from relay.keys.procedures import PREFIX, ChangeMembers
 from relay.keys.raft_elections import RaftElections
 from relay.keys.replica import DefaultKeysReplica, Provide
 from relay.keys.shared_tables import ReplicatedTables
@@ -57,6 +57,7 @@ class CoordinationService:
         clock: IReactorTime,
         provide: Provide,
         is_importing: Callable[[], bool],
+        change_members: ChangeMembers,
     ) -> None:
         """Make the store available to applications and clients, once the Raft groups are running."""
         group = groups.groups[KV_GROUP]
@@ -77,7 +78,7 @@ class CoordinationService:
             self._shared_tables.start(keys)
         self.elections = RaftElections(keys, f"node.{group.node}", settings.election_ttl_s, settings.candidacies_max)
 
-        replica.provide_procedures(provide, partial(self.describe_log, group), partial(group.remove, force=True))
+        replica.provide_procedures(provide, partial(self.describe_log, group), change_members)
         self._set_access("")
 
     def stop(self) -> Deferred[None]:

@@ -43,13 +43,13 @@ class RemovedNodes:
     __slots__ = (
         "_configurations",
         "_dropped",
-        "_ever_members",
         "_is_removed",
         "_members",
         "_node",
         "_replaying",
         "_replicas",
         "_transport",
+        "ever_members",
     )
 
     def __init__(
@@ -58,7 +58,7 @@ class RemovedNodes:
         self._node = node
         self._replicas = replicas
         self._transport = transport
-        self._ever_members = set(founders)  # current and former members
+        self.ever_members = set(founders)  # current and former members
         self._members: frozenset[int] = frozenset()
         self._configurations: dict[int, Configuration] = {}  # each group's configuration at the last poll
         self._dropped: set[int] = set()
@@ -68,6 +68,8 @@ class RemovedNodes:
 
     def poll(self) -> None:
         """Drop the nodes that are no longer members, and redial those that were added back."""
+        # A link outlasts the removal by one poll, because the node may be waiting for the reply to that command.
+        previous_members = self._members
         self._update_members()
         if not self._members or self._is_replaying():
             return
@@ -78,7 +80,7 @@ class RemovedNodes:
             if address is not None:
                 self._transport.add(node, address)
 
-        for node in self._ever_members - self._members - {self._node}:
+        for node in self.ever_members - self._members - previous_members - {self._node}:
             if node in self._transport.dialers and not (node in self._dropped and self._is_linked(node)):
                 if node not in self._dropped:
                     log.info("node {node} was removed from the cluster: this node no longer connects to it", node=node)
@@ -94,7 +96,7 @@ class RemovedNodes:
         """Return whether ``node`` had been removed from all groups at the last poll."""
         if not self._members or self._replaying:
             return False
-        return node in self._ever_members and node not in self._members
+        return node in self.ever_members and node not in self._members
 
     def _update_members(self) -> None:
         changed = False
@@ -110,7 +112,7 @@ class RemovedNodes:
                 *(config.incoming | config.outgoing | config.learners for config in configurations)
             )
             # DynamicMembers removes the non-voting members.
-            self._ever_members |= {node for node in self._members if node not in MEMBERS}
+            self.ever_members |= {node for node in self._members if node not in MEMBERS}
 
     def _is_replaying(self) -> bool:
         for number, last in list(self._replaying.items()):

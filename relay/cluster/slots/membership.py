@@ -24,7 +24,7 @@ REFERENCE_GROUP: Final = 1
 def sync_membership(groups: MultiRaft, numbers: Iterable[int]) -> None:
     """Bring the membership of the given groups in line with group 1, one change at a time.
 
-    Groups that this node does not lead are skipped.
+    Only a group's leader changes it. The leader of group 1 takes over those that a removed node leads.
     """
     reference = groups.groups[REFERENCE_GROUP].status()
     if reference.outgoing or not reference.voters:
@@ -34,11 +34,14 @@ def sync_membership(groups: MultiRaft, numbers: Iterable[int]) -> None:
     for number in numbers:
         group = groups.groups[number]
         status = group.status()
+        done = partial(_change_finished, groups, number)
+        if reference.leader == groups.node and status.leader and status.leader not in desired:
+            group.transfer(groups.node, done)  # A removed node may never learn of its removal from group 1.
+            continue
         if not group.leading or status.outgoing:
             continue
 
         current = {*status.voters, *status.learners}
-        done = partial(_change_finished, groups, number)
         # Non-voting members go last, so that their churn cannot delay the replacement of a voter.
         to_add = sorted(desired - current, key=lambda node: (node in MEMBERS, node))
         to_remove = sorted(current - desired, key=lambda node: (node in MEMBERS, node))
@@ -48,6 +51,8 @@ def sync_membership(groups: MultiRaft, numbers: Iterable[int]) -> None:
             group.add_learner(to_add[0], done)
         elif to_promote:
             group.promote(to_promote[0], done)  # refused until it has caught up
+        elif groups.node in to_remove:
+            group.transfer(0, done)  # If the leader removed itself, writes would wait for an election timeout.
         elif to_remove and not (to_add and to_remove[0] in MEMBERS):
             group.remove(to_remove[0], done, force=True)  # group 1 has already checked the majority
         elif to_add:

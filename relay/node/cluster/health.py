@@ -105,7 +105,7 @@ class ClusterHealth:
         elif self._is_reported_as_removed():
             yield REMOVED
         elif not self._is_member(groups.groups[REFERENCE_GROUP]):
-            yield self._membership_problem()
+            yield self._membership_problem(groups)
         elif groups.groups[REFERENCE_GROUP].forked:  # the slot groups report this themselves, and are rebuilt
             message = (
                 "the key-value store has writes that the leader lacks, which happens if another node was started from "
@@ -128,11 +128,13 @@ class ClusterHealth:
         """Return whether the group that all nodes share has had no leader for too long."""
         return REFERENCE_GROUP in self._leaderless_groups()
 
-    def _membership_problem(self) -> Problem:
+    def _membership_problem(self, groups: MultiRaft) -> Problem:
         if self._node in MEMBERS:
             message = "this member has not joined the cluster yet; if this lasts, check cluster.find and the voters"
         elif self._was_member:
-            return REMOVED
+            if not any(self._node in group.status().voters for group in groups.groups.values()):
+                return REMOVED
+            message = "this node is being removed, but still votes in some Raft groups; do not stop it yet"
         else:
             message = (
                 f"this node is not a member of the cluster yet; add it with `relay raft member add {self._node}` and "

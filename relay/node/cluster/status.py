@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 from twisted.internet.defer import Deferred, fail
 
-from relay.admin.handlers.cluster import Change
 from relay.admin.schema.cluster import ClusterShown, GroupSeen, Lag, MembersChanged, NodeSeen
 from relay.config.cluster import MEMBERS
 from relay.errors import Unsupported
+from relay.interfaces.raft import MemberChange
 from relay.util.node_ids import NodeId
 from relay.wire.internode import worker_of
 
@@ -75,7 +75,7 @@ class LeaderlessStatus:
         """Fail with ``Unsupported``, because there is no leader."""
         return fail(Unsupported(f"nodes that {self.relation_phrase} have no leader"))
 
-    def change(self, change: Change, node: NodeId, force: bool = False) -> Deferred[MembersChanged]:
+    def change(self, change: MemberChange, node: NodeId, force: bool = False) -> Deferred[MembersChanged]:
         """Fail with ``Unsupported``, because there is no fixed membership."""
         return fail(
             Unsupported(f"nodes that {self.relation_phrase} join and leave automatically: only a cluster has members")

@@ -88,10 +88,8 @@ class LocalCommandLog:
         }
 
     def transfer(self, node: int, done: Done) -> None:
-        """Fail with ``Unsupported``, as do the operations that change the membership."""
+        """Fail with ``Unsupported``."""
         done(None, Unsupported("this node is not in a cluster (cluster is not configured)"))
-
-    add_learner = promote = remove = transfer
 
     def take_snapshot(self, done: Done) -> None:
         """Fail with ``Unsupported``."""

@@ -138,10 +138,8 @@ class RedisCommandLog:
         }
 
     def transfer(self, node: int, done: Done) -> None:
-        """Fail with ``Unsupported``, as do the operations that change the membership."""
+        """Fail with ``Unsupported``."""
         done(None, Unsupported("nodes that share a Redis join, leave and choose their leader automatically"))
-
-    add_learner = promote = remove = transfer
 
     def take_snapshot(self, done: Done) -> None:
         """Fail with ``Unsupported``."""

@@ -138,12 +138,6 @@ class FakeGroup:
         self._cluster.lead(node or next(member for member in self._cluster.members if member != self._cluster.leader))
         done(None, None)
 
-    def add_learner(self, node: int, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Fail, because the fake does not support membership changes."""
-        done(None, Unavailable("not here"))
-
-    promote = remove = add_learner
-
     def take_snapshot(self, done: Callable[[Any, RelayError | None], object]) -> None:
         """Restore the state machine from its own snapshot, as a lagging member would."""
         chunks = list(self.machine.snapshot())

@@ -134,6 +134,7 @@ WEEKLY_MODULES = {
     "test_outbox_campaign": "is a sample of a campaign that kills nodes, Redis and PostgreSQL",
     "test_production_crowd": "opens 5,000 WebSockets through nginx, which keeps a processor busy for most of a minute",
     "test_real_hosts": "boots machines with systemd, and updates and replaces them for minutes",
+    "test_replacing_founders": "copies a history to two nodes over slow links, for a minute",
     "test_restarts": "is a sample of a campaign; test_graceful_restart also keeps the sockets open",
     "test_streamed_answers_deployed": "waits through rolling restarts and an outage, for minutes",
     "test_turn_clients": "runs coturn's clients and libnice",

@@ -290,7 +290,7 @@ class Scene:
                     await client.close()
             except RelayError as refused:
                 error = str(refused)
-                if "is a member" in error or "is not a learner" in error or "is not a member" in error:
+                if "is not a member" in error:
                     return  # an earlier attempt succeeded, but its response was lost
             await asyncio.sleep(LOOK_S)
         self.problems.append(f"{name} {node}: {error}")

@@ -145,8 +145,8 @@ class NodesTests(SynchronousTestCase):
         nodes = self.world.nodes.nodes
         leader = wait_until(lambda: next((int(row["node"]) for row in self.members() if row["leads"]), 0))
         follower = leader % 3 + 1
-        for change, why in (("add", "is a member already"), ("promote", "is not a learner")):
-            self.assertIn(why, self.error_of(follower, f"cluster.{change}", leader))
+        self.assertIn("is a member already", self.error_of(follower, "cluster.add", leader))
+        self.assertIn("node 4 is not a learner", self.error_of(follower, "cluster.promote", 4))
         self.assertIn("node 4 is not a member", self.error_of(follower, "cluster.remove", 4))
         nodes[4].start()
         tab = browsers.Tab()

@@ -70,6 +70,7 @@ class MembershipTests(SynchronousTestCase):
         self.assertEqual(self.dialled(), all_peers)
 
         self.change("remove", self.removed.node)
+        self.assertEqual(self.dialled(), all_peers, "it may be waiting for the reply to its removal")
         self.assertEqual(self.dialled(), all_peers - {self.removed.node})
         peers = {name for name in scrape_member(self.leader, links=self.links) if f'peer="{self.removed.node}"' in name}
         self.assertEqual({name for name in peers if "silent" not in name}, set())
@@ -82,12 +83,14 @@ class MembershipTests(SynchronousTestCase):
         self.change("add_learner", 4)
         self.assertIn(4, self.dialled())
         self.change("remove", 4)
+        self.membership.poll()
         self.assertEqual({4, 5} & self.dialled(), {5})
 
     def test_readded_node_is_dialled_again(self):
         self.dialled()
         self.change("remove", self.removed.node)
-        self.dialled()
+        self.membership.poll()
+        self.assertNotIn(self.removed.node, self.dialled())
         self.change("add_learner", self.removed.node)
         self.assertIn(self.removed.node, self.dialled())
         self.assertEqual(self.links.dialers[self.removed.node].address, f"tcp:h{self.removed.node}:7400")
@@ -97,7 +100,8 @@ class MembershipTests(SynchronousTestCase):
         node = self.removed.node
         self.dialled()
         self.change("remove", node)
-        self.dialled()
+        self.membership.poll()
+        self.assertNotIn(node, self.dialled())
 
         link = self.accept_link(node)
         link.dataReceived(framed(KEEPALIVE))
@@ -136,6 +140,7 @@ class MembershipTests(SynchronousTestCase):
         self.cluster.restart(self.remaining.node)
         self.cluster.elect()
         self.cluster.run(1)
+        self.membership.poll()
         self.assertNotIn(self.removed.node, self.dialled())
         self.assertIn(5, self.dialled())
 

@@ -657,7 +657,7 @@ class ProcedureTests(SynchronousTestCase):
     def test_group_procedures_reach_the_group(self) -> None:
         self.assertEqual(self.call("status"), {"node": 2})
         self.assertEqual(self.call("transfer", node=3), {"leader": 3})
-        self.assertEqual(self.call("member_add", node=4), "unavailable")
+        self.assertEqual(self.call("member_add", node=4), "unsupported")
         self.assertIn("index", self.call("snapshot"))
 
     # --- access checks --------------------------------------------------------------------------------------------
