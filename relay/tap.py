@@ -20,7 +20,7 @@ from relay.errors import ConfigError
 from relay.node.checks.config import check
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.command_line import CommandLineOverrides
-from relay.node.process.directories import Directories, keep_all_paths, keep_written_paths
+from relay.node.process.directories import Directories, anchor_paths, refuse_paths_in_releases
 from relay.node.process.kept_sockets import KeptListener, claim, close_unclaimed, without_listeners
 from relay.node.process.main import Node
 from relay.node.process.reactor import choose_reactor, track_application_threads
@@ -81,7 +81,6 @@ class Options(usage.Options):
         self.launch = Launch.record(self.parent, self["config"], self.restart_state)
         self._present_directories = Directories.find(self.parent)
         self._first_directories = self.launch.first_directories or self._present_directories
-        keep_written_paths(self._first_directories, self._present_directories)
         if self.restart_state is not None:
             self["config"] = self.restart_state.path  # Only this file has been checked.
         if self["config"]:
@@ -127,8 +126,11 @@ class Options(usage.Options):
 
     def _load(self) -> None:
         config = load(self["config"] or None, os.environ)
+        present = self._present_directories
+        if self.restart_state is None:  # A restart has passed the same check.
+            refuse_paths_in_releases(config, present, present, self.launch.rundir)
         if config.handlers.working_directory or self.launch.return_directory:
-            keep_all_paths(self._first_directories, self._present_directories)
+            anchor_paths(present)
             config = expand_all_paths(config, os.environ)
         self.loaded = CommandLineOverrides(self.ports, self.origins).apply_to(config)
         check(self.loaded)

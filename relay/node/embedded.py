@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
@@ -33,7 +33,6 @@ from relay.errors import ConfigError, Unavailable, Unsupported
 from relay.http.site import Route, rejecting_route
 from relay.interfaces.link_version import describe_incompatible
 from relay.interfaces.plugin import ConnectSettings
-from relay.interfaces.problems import Problem
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
@@ -337,7 +336,6 @@ class RelayService(MultiService):
                 on_fatal=None if self._on_fatal is None else self._fail_from_any_thread,
                 open_connections=self._open_connections,
                 restart=self._restart,
-                process_problems=self._process_problems,
             )
             for problem in problems_with_plugins(self.config, parts[CoreService].plugins):
                 raise ConfigError(problem)
@@ -363,10 +361,6 @@ class RelayService(MultiService):
 
     async def _restart(self) -> None:
         raise Unsupported("an embedded node cannot restart itself; restart the application")
-
-    def _process_problems(self) -> Iterable[Problem]:
-        """Return the problems of the process. That of an embedded node belongs to the application."""
-        return ()
 
     def _has_defaults_only(self) -> bool:
         """Return whether the node runs with the default configuration.

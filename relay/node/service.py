@@ -157,7 +157,6 @@ class NodeServices(MultiService):
             error ends the process.
         open_connections: Tracks the listeners' connections, if the process outlives the node.
         restart: Begins to restart the node, or raises ``RelayError``. It is None in a secondary worker.
-        process_problems: Returns the problems of the process that runs the services.
         stop_deadline: Limits and logs the waits of a stop.
     """
 
@@ -175,7 +174,6 @@ class NodeServices(MultiService):
         on_fatal: Callable[[BaseException], object] | None = None,
         open_connections: OpenConnections | None = None,
         restart: Callable[[], Awaitable[None]] | None = None,
-        process_problems: Callable[[], Iterable[Problem]] = tuple,
     ) -> None:
         from relay.node.deployment import choose_deployment  # That module imports this one.
 
@@ -199,7 +197,6 @@ class NodeServices(MultiService):
         self.is_draining = False
         self.has_drained = False
         self.restart = restart
-        self.process_problems = process_problems
         self.is_restarting = False
         """Whether the node drains in order to start again, with its listening sockets kept open."""
 
@@ -245,9 +242,8 @@ class NodeServices(MultiService):
         return [collector for service in self._services for collector in service.collectors]
 
     def problems(self) -> list[Problem]:
-        """Return the current problems of this process and its running services."""
-        problems = [problem for service in self._services if service.running for problem in service.problems()]
-        return [*problems, *self.process_problems()]
+        """Return the current problems of the running services."""
+        return [problem for service in self._services if service.running for problem in service.problems()]
 
     def history_catalogs(self) -> list[IHistoryCatalog]:
         """Return the history stores of this process's running services."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from functools import partial
 from typing import Any, Final, cast
 
 import msgspec
@@ -56,8 +55,7 @@ class Anchors(msgspec.Struct, frozen=True):
         log: That of the log file, which is opened before twistd changes to its ``--rundir``.
     """
 
-    inputs: str = ""
-    outputs: str = ""
+    run: str = ""
     log: str = ""
 
 
@@ -71,21 +69,21 @@ def set_anchors(anchors: Anchors) -> None:
 
 
 def anchor_listener_address(address: str) -> str:
-    """Return a listener's address with its paths anchored. Its socket is an output, and its certificate an input."""
-    return cast(str, _anchor_endpoint(address, _anchors.outputs))
+    """Return a listener's address with its paths anchored."""
+    return cast(str, _anchor_endpoint(address))
 
 
-def _anchor_endpoint(address: Any, socket_anchor: str) -> Any:
+def _anchor_endpoint(address: Any) -> Any:
     if isinstance(address, tuple):
-        return tuple(_anchor_endpoint(each, socket_anchor) for each in address)
+        return tuple(map(_anchor_endpoint, address))
     if type(address) is not str:
         return address
 
-    def insert(anchor: str, match: re.Match[str]) -> str:
-        return match[1] + quote_argument(os.path.join(anchor, ""))
+    def insert(match: re.Match[str]) -> str:
+        return match[1] + quote_argument(os.path.join(_anchors.run, ""))
 
-    address = _SOCKET_PATH.sub(partial(insert, socket_anchor), address)
-    return _TLS_FILE.sub(partial(insert, _anchors.inputs), address)
+    address = _SOCKET_PATH.sub(insert, address)
+    return _TLS_FILE.sub(insert, address)
 
 
 def resolve_file_path(path: str, environ: Mapping[str, str], folder: str = "", anchor: str = "") -> str:
@@ -132,13 +130,12 @@ def expand_all_paths[Section: msgspec.Struct](value: Section, environ: Mapping[s
         elif name == plugin_values.SECTION:
             new = plugin_values.map_references(old, lambda reference, _: expand_all_paths(reference, environ, folder))
         elif name in READ.get(type(value), ()):
-            new = resolve_file_path(old, environ, folder, _anchors.inputs)
+            new = resolve_file_path(old, environ, folder, _anchors.run)
         elif name in MADE.get(type(value), ()):
-            new = resolve_file_path(old, environ, anchor=_anchors.log if isinstance(value, Log) else _anchors.outputs)
-        elif (name == "address" and isinstance(value, Listener)) or name == "listen":
-            new = anchor_listener_address(old)
-        if name in _DIALED.get(type(value), ()):
-            new = _anchor_endpoint(new, _anchors.inputs)
+            new = resolve_file_path(old, environ, anchor=_anchors.log if isinstance(value, Log) else _anchors.run)
+        is_listened_on = name == "listen" or (name == "address" and isinstance(value, Listener))
+        if is_listened_on or name in _DIALED.get(type(value), ()):
+            new = _anchor_endpoint(new)
         if new != old:
             changes[name] = new
     return msgspec.structs.replace(value, **changes) if changes else value

@@ -1,9 +1,8 @@
-"""Keeps relay's relative paths in place when the working directory of the process changes.
+"""Decides what relative paths refer to, when a restart or a setting changes the working directory of the process.
 
-A restart follows a link such as ``current`` to the new release, from which it takes code and configuration. What relay
-writes must stay where it was, or the node would start with an empty data directory. The same goes for the application's
-files, so the process then returns to its first directory. ``handlers.working_directory`` names another one instead.
-Neither move affects the paths that relay reads.
+A restart follows a link such as ``current`` to the new release, to which relay's relative paths then refer. Old
+releases get deleted, so a node refuses to store anything inside one. The application's own files must stay where they
+were, so the process returns to its first directory. ``handlers.working_directory`` names another one instead.
 """
 
 from __future__ import annotations
@@ -13,14 +12,18 @@ import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from relay.config import Config
+from relay.config._markers import OUTPUT_PATH, has_marker
+from relay.config.loader.own_paths import path_settings
 from relay.config.loader.paths import Anchors, set_anchors
 from relay.errors import ConfigError
-from relay.interfaces.problems import Problem
+from relay.node.endpoints import parse_endpoint
+
+_MOVE_IT_OUT: Final = "stop the node, move it out of the releases, and give its absolute path"
 
 
 class Directories(msgspec.Struct, frozen=True):
@@ -46,28 +49,51 @@ class Directories(msgspec.Struct, frozen=True):
 
 def _run_directory(start: str, twistd: Any) -> str:
     """Return the directory that twistd enters if it is started in ``start``."""
-    return os.path.realpath(name_run_directory(start, twistd))
+    return os.path.realpath(os.path.join(start, (twistd or {}).get("rundir") or os.curdir))
 
 
-def name_run_directory(start: str, twistd: Any) -> str:
-    """Return the same directory with its links, which may later lead to another release."""
-    rundir: str = (twistd or {}).get("rundir") or os.curdir
-    return os.path.join(start, rundir)
+def name_in_shell(directory: str) -> str:
+    """Return the name by which the shell has entered ``directory``, which may lead through a link, or ""."""
+    name = os.environ.get("PWD", "")
+    # A program that changes its directory often leaves PWD as it was.
+    return name if os.path.isabs(name) and os.path.realpath(name) == directory else ""
 
 
-def old_release_problems(data: str, first: Directories, run_directory_name: str) -> Iterator[Problem]:
-    """Yield a problem if ``data`` is in the release of the first start, and the link to that release has moved on."""
-    current_release = os.path.realpath(run_directory_name)
-    if current_release == first.run or not os.path.isdir(current_release):
+def refuse_paths_in_releases(config: Config, first: Directories, present: Directories, rundir: str) -> None:
+    """Raise ``ConfigError`` if a deployment would leave behind something that the node writes.
+
+    Args:
+        first: Where the node was first started. If that is not ``present``, both are releases.
+        rundir: twistd's ``--rundir``.
+    """
+    run_name = Path(name_in_shell(present.start) or present.start, rundir)
+    has_moved = first.run != present.run
+    if not has_moved and not run_name.is_symlink():
         return
-    path = Path(os.path.realpath(os.path.join(first.run, data)))
-    if not path.is_relative_to(first.run) or path.is_relative_to(current_release):
-        return
-    advice = (
-        "is in a release that is no longer current, and is lost if that release is deleted; stop the node, move the "
-        "directory out of the releases, and set `data` to that absolute path"
-    )
-    yield Problem("application", f"the data directory {path} {advice}", public_message=f"the data directory {advice}")
+
+    for setting, path in _written_paths(config):
+        target = Path(os.path.realpath(Path(present.run, path)))
+        is_inside = target.is_relative_to(first.run) or target.is_relative_to(present.run)
+        if has_moved:
+            first_target = Path(os.path.realpath(Path(first.run, path.removeprefix(present.run + os.sep))))
+            if is_inside or (os.path.isdir(first.run) and target != first_target):
+                raise ConfigError(f"{setting}: {first_target} would stay behind in an old release; {_MOVE_IT_OUT}")
+        elif is_inside and (run_name / path).is_relative_to(run_name):
+            raise ConfigError(
+                f"{setting}: {target} would stay behind if the link {run_name} moved to another release; "
+                f"{_MOVE_IT_OUT}. If that link never moves, the absolute path is enough"
+            )
+
+
+def _written_paths(config: Config) -> Iterator[tuple[str, str]]:
+    """Yield the name and the path of each setting that says where the node writes. The log can follow a link."""
+    for setting in path_settings(config):
+        if has_marker(setting.field, OUTPUT_PATH) and setting.section is not config.log:
+            yield setting.name, setting.path
+    for index, listener in enumerate(config.listeners):
+        socket_path = parse_endpoint(listener.address).options.get("address", "")
+        if socket_path and not socket_path.startswith(("\0", "@")):
+            yield f"listeners[{index}].address", socket_path
 
 
 def find_return_directory(first: Directories, present: Directories, twistd: Any = None) -> str:
@@ -78,17 +104,9 @@ def find_return_directory(first: Directories, present: Directories, twistd: Any 
     return directory if can_be_entered and directory != present.run else ""
 
 
-def keep_written_paths(first: Directories, present: Directories) -> None:
-    """Make the relative paths that relay writes refer to the directories of the node's first start."""
-    if first != present:
-        # A path that need not change stays relative: the user may not be allowed to search the directories above.
-        outputs = first.run if first.run != present.run else ""
-        set_anchors(Anchors(outputs=outputs, log=first.start if first.start != present.start else ""))
-
-
-def keep_all_paths(first: Directories, present: Directories) -> None:
+def anchor_paths(present: Directories) -> None:
     """Make the paths of every configuration that is loaded from now on independent of the working directory."""
-    set_anchors(Anchors(inputs=present.run, outputs=first.run, log=first.start))
+    set_anchors(Anchors(run=present.run, log=present.start))
 
 
 def enter_working_directory(directory: str) -> None:

@@ -29,7 +29,6 @@ from relay.config.loader.own_paths import record_private_paths
 from relay.config.loader.parsers import read_file
 from relay.errors import ConfigError, Conflict, RelayError, Unsupported
 from relay.interfaces.link_version import LINK_VERSION
-from relay.interfaces.problems import Problem
 from relay.node.admin import AdminService
 from relay.node.application_start import ApplicationStartService
 from relay.node.checks.warnings import log_config_notes
@@ -42,7 +41,7 @@ from relay.node.listeners import ListenersService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process import systemd_notify
 from relay.node.process.banner import banner
-from relay.node.process.directories import enter_working_directory, old_release_problems
+from relay.node.process.directories import enter_working_directory
 from relay.node.process.early_signals import defer_signals
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
@@ -178,11 +177,6 @@ class Node(RelayService):
         full_config, config = super()._read(parts)
         _reject_external(full_config)
         return full_config, config
-
-    def _process_problems(self) -> Iterator[Problem]:
-        launch = self._launch
-        if launch.first_directories is not None:
-            yield from old_release_problems(self.config.data, launch.first_directories, launch.run_directory_name)
 
     def _reject_incompatible_nodes(self, deployment: Deployment) -> None:
         if not self._launch.was_checked:  # That check has looked for them, and by now clients are waiting.
@@ -414,6 +408,7 @@ class Node(RelayService):
             launch.is_directory_lost,
             self._log_path,
             LINK_VERSION,
+            launch.rundir,
         )
 
     def _reject_emptied_file(self, path: str) -> None:

@@ -31,7 +31,7 @@ from twisted.logger import Logger
 
 from relay.admin.schema.node import RESTART_CHECK_S_MAX
 from relay.errors import ConfigError
-from relay.node.process.directories import Directories, find_return_directory, name_run_directory
+from relay.node.process.directories import Directories, find_return_directory, name_in_shell
 from relay.node.process.early_signals import block_signals
 from relay.node.process.kept_sockets import KeptListener
 from relay.util import platforms
@@ -53,10 +53,11 @@ class RestartState(msgspec.Struct, frozen=True):
         path: The configuration file, or "" if there is none.
         ports: The ``--port`` options.
         origins: The ``--allow-origin`` options.
-        first_directories: Where the node was first started, to which the relative paths that it writes still refer.
+        first_directories: Where the node was first started.
         is_directory_lost: Whether the node could not return to the directory of its command.
         log_file: The absolute path of the log, or "".
         link_version: The node's ``LINK_VERSION``, or 0 if it names none.
+        rundir: twistd's ``--rundir``, or "".
     """
 
     path: str
@@ -67,6 +68,7 @@ class RestartState(msgspec.Struct, frozen=True):
     is_directory_lost: bool = False
     log_file: str = ""
     link_version: int = 0
+    rundir: str = ""
 
 
 def take_restart_state() -> RestartState | None:
@@ -99,10 +101,9 @@ class Launch:
         obstacle: Why it cannot be started again, or "".
         directory_name: The name by which the shell has entered ``directory``, which may lead through a link.
         config_argument: The configuration file, as the command line names it.
-        first_directories, is_directory_lost: As in ``RestartState``.
+        first_directories, is_directory_lost, rundir: As in ``RestartState``.
         imports_from_directory: Whether ``directory`` is on the module search path.
         return_directory: The application's working directory, if a restart has left it to follow a link.
-        run_directory_name: The name of twistd's ``--rundir``, or else of ``directory``, with its links.
         was_checked: Whether this start is a restart that has passed the check.
     """
 
@@ -117,7 +118,7 @@ class Launch:
     is_directory_lost: bool = False
     imports_from_directory: bool = False
     return_directory: str = ""
-    run_directory_name: str = ""
+    rundir: str = ""
     was_checked: bool = False
 
     @classmethod
@@ -138,21 +139,18 @@ class Launch:
 
         present = Directories.find(twistd)
         first = (state and state.first_directories) or present
-        # A program that changes its directory often leaves PWD as it was.
-        name = os.environ.get("PWD", "")
-        is_name_current = os.path.isabs(name) and os.path.realpath(name) == present.start
         return cls(
             sys.orig_argv,
             present.start,
             dict(os.environ),
             obstacle,
-            directory_name=name if is_name_current else "",
+            directory_name=name_in_shell(present.start),
             config_argument=config_argument,
             first_directories=first,
             is_directory_lost=state is not None and state.is_directory_lost,
             imports_from_directory=bool({"", present.start} & set(sys.path)),
             return_directory=find_return_directory(first, present, twistd),
-            run_directory_name=name_run_directory(name if is_name_current else present.start, twistd),
+            rundir=(twistd or {}).get("rundir") or "",
             was_checked=state is not None and UNCHECKED_VARIABLE not in os.environ,
         )
 
@@ -184,7 +182,8 @@ class Launch:
 
     def _without_directory(self) -> Launch:
         """Do without the first directory, which is closed to the user that twistd has switched to."""
-        return attrs.evolve(self, directory=os.sep if _is_closed(os.curdir) else os.curdir, is_directory_lost=True)
+        directory = os.sep if _is_closed(os.curdir) else os.curdir
+        return attrs.evolve(self, directory=directory, rundir="", is_directory_lost=True)
 
     def check(self, reactor: IReactor, state: RestartState) -> Deferred[None]:
         """Fail with ``ConfigError`` unless the installed code, run by the present user, accepts the configuration."""

@@ -20,12 +20,15 @@ from relay.util.ports import free_port
 
 
 class DirectoryTests(ApplicationCase):
-    def test_restart_follows_a_moved_link_but_keeps_what_it_writes(self):
-        node = self.create(data="data", log={"file": "relay.log"})
-        node.config["listeners"].append({"name": "unix", "address": "unix:socket"})
+    def test_restart_follows_a_moved_link_and_keeps_the_shared_directory(self):
+        node = self.create(data="shared/data", log={"file": "relay.log"})
+        node.config["listeners"].append({"name": "unix", "address": "unix:shared/socket"})
+        shared = node.folder / "shared"
+        shared.mkdir()
         first, second, current = (node.folder / name for name in ("first", "second", "current"))
         for release in (first, second):
             release.mkdir()
+            (release / "shared").symlink_to(shared)
             install(release, release.name)
             (release / "relay.yaml").write_text(json.dumps(node.config | {"node_name": release.name}))
         current.symlink_to(first)
@@ -33,34 +36,48 @@ class DirectoryTests(ApplicationCase):
         node.inside = lambda _: ["sh", "-c", f'cd current && exec "{sys.executable}" -m relay run']
         node.start()
         node_id = call(node.tcp, "$admin.node.show", {})["node"]
-        socket_inode = (first / "socket").stat().st_ino
+        socket_inode = (shared / "socket").stat().st_ino
 
-        # The second restart must still know the first location.
         for _ in range(2):
             current.unlink()
             current.symlink_to(second)
             result = self.restart("--wait=120")
             self.assertEqual(result.returncode, 0, result.stderr)
-            self.assertEqual(call(f"unix:{first}/socket", "home.version"), "second")
+            self.assertEqual(call(f"unix:{shared}/socket", "home.version"), "second")
         self.assertEqual(call(node.tcp, "$admin.node.show", {})["node"], node_id)
         self.assertEqual(call(node.tcp, "$admin.cluster.status", {})["views"][0]["health"]["name"], "second")
-        self.assertEqual((first / "socket").stat().st_ino, socket_inode)
-        self.assertEqual({path.name for path in second.iterdir()} - {"__pycache__"}, {"home.py", "relay.yaml"})
+        self.assertEqual((shared / "socket").stat().st_ino, socket_inode)
+        self.assertIn("is running", (second / "relay.log").read_text())
 
     def test_node_whose_data_would_be_lost_keeps_running(self):
-        node = self.create(data="data")
+        node = self.create()
         first, second, current = (node.folder / name for name in ("first", "second", "current"))
+        node.config["data"] = str(first / "data")
         first.mkdir()
         second.mkdir()
         current.symlink_to(first)
         node.inside = lambda command: ["sh", "-c", 'cd current && exec "$@"', "sh", *command]
         node.start()
 
-        first.rename(node.folder / "renamed")
-        self.assertIn("the node keeps running", self.restart().stderr)
         current.unlink()
         current.symlink_to(second)
-        self.assertIn("would start empty", self.restart().stderr)
+        refusal = self.restart().stderr
+        self.assertIn(f"data: {first}/data would stay behind in an old release", refusal)
+        self.assertIn("the node keeps running", refusal)
+
+    def test_node_does_not_start_with_its_data_in_a_linked_release(self):
+        node = self.create(data="data")
+        node.write_config()
+        first, current = node.folder / "first", node.folder / "current"
+        first.mkdir()
+        current.symlink_to(first)
+        command = [sys.executable, "-m", "relay", "run", f"--config={node.file}"]
+        environment = inherited() | {"PWD": str(current)}
+
+        result = subprocess.run(command, cwd=current, env=environment, capture_output=True, text=True, timeout=120)
+
+        self.assertIn(f"data: {first}/data would stay behind if the link {current} moved", result.stderr)
+        self.assertEqual((result.returncode, list(first.iterdir())), (1, []))
 
     def test_working_directory_moves_only_the_application(self):
         handlers = {"plugins": ["home:Plugin"], "working_directory": "app"}
@@ -104,9 +121,9 @@ class DirectoryTests(ApplicationCase):
 class MovedLinkTests(ApplicationCase):
     """The node starts in ``current``, which then moves from the release ``first`` to ``second``."""
 
-    def start_and_move_link(self, script='cd current && exec "$0" -m relay run', data_directory="", **settings):
+    def start_and_move_link(self, script='cd current && exec "$0" -m relay run', **settings):
         node = self.create(**settings)
-        node.config["data"] = data_directory or str(node.folder / "data")
+        node.config["data"] = str(node.folder / "data")
         self.site = f"127.0.0.1:{free_port()}"
         node.config["listeners"].append({"address": self.site, "protocols": ["http"], "http": {"files": "site"}})
         self.first, self.second, current = (node.folder / name for name in ("first", "second", "current"))
@@ -144,12 +161,6 @@ class MovedLinkTests(ApplicationCase):
         self.assertEqual(call(self.node.tcp, "$admin.node.reload", {})["restart"], [])
         with urllib.request.urlopen(f"http://{self.site}/page.txt", timeout=60) as response:
             self.assertEqual(response.read(), b"second")
-
-    def test_data_in_the_first_release_is_a_problem(self):
-        self.start_and_move_link(data_directory="relay-data")
-        self.assert_new_code_works_in("first")
-        with urllib.request.urlopen(f"http://{self.site}/readyz", timeout=60) as response:
-            self.assertIn(b"the data directory is in a release that is no longer current", response.read())
 
     def test_working_directory_can_follow_the_link(self):
         self.start_and_move_link(handlers={"plugins": ["home:Plugin"], "working_directory": "."})
