@@ -24,6 +24,8 @@ _NEVER_COPIED: Final = (
     "venv",
     ".env",
     ".env.*",
+    ".envrc",
+    ".direnv",
     "__pycache__",
     ".*_cache",
     "relay-data",

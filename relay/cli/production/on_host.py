@@ -301,7 +301,7 @@ def print_withdrawn_credentials(previous: str, current: str) -> None:
     print(", ".join(name for value, name in Installation(previous).credentials().items() if value not in remaining))
 
 
-def wait_until_ready(problem_s_max: float) -> None:
+def wait_until_ready() -> None:
     """Wait until the node is ready, and in touch with the majority if it has a cluster."""
     started_at = progress_at = time.monotonic()
     while True:
@@ -318,7 +318,7 @@ def wait_until_ready(problem_s_max: float) -> None:
             return
         if status == http.HTTPStatus.OK:
             progress_at = now
-        if now - progress_at > problem_s_max or now - started_at > WAIT_S_MAX:
+        if now - progress_at > PROBLEM_S_MAX or now - started_at > WAIT_S_MAX:
             raise Refusal(f"the node is not ready: {text.strip()}")
         time.sleep(POLL_S)
 
@@ -385,8 +385,7 @@ COMMANDS: Final[dict[str, Callable[..., None]]] = {
     "prepare-to-join": prepare_to_join,
     "lasting-changes": print_lasting_changes,
     "withdrawn-credentials": print_withdrawn_credentials,
-    "wait": lambda: wait_until_ready(PROBLEM_S_MAX),
-    "wait-patiently": lambda: wait_until_ready(WAIT_S_MAX),
+    "wait": wait_until_ready,
     "state": print_state,
     "running-version": print_running_version,
     "has-joined": print_has_joined,

@@ -51,6 +51,7 @@ window.chatting = (async () => {
 class HostCase(SynchronousTestCase):
     python = sys.executable
     """The interpreter of the hosts' first installation."""
+    update_options = ()
 
     def setUp(self):
         require("namespaces", "nginx", "curl")
@@ -105,7 +106,7 @@ class HostCase(SynchronousTestCase):
             self.assertEqual(host.install(), (0, expected))
 
     def assert_update_fails(self, *texts):
-        status, lines = self.hosts[0].install("--in-turn")
+        status, lines = self.hosts[0].install(*self.update_options)
         self.assertEqual(status, 1, lines)
         for text in texts:
             self.assertIn(text, "\n".join(lines))
@@ -230,18 +231,9 @@ class HostTests(HostCase):
         Path("production/secrets/cluster.secret").unlink()
         self.relay("production", "--new-secrets")
         for host in self.hosts:
-            status, lines = host.install()
+            status, lines = host.install("--together")
             self.assertEqual(status, 0, lines)
         self.publish("the cluster has formed again")
-
-    def test_script_of_the_user_is_only_warned_of_a_deleted_file_that_could_hide_a_module(self):
-        Path("tools.py").touch()
-        self.go_live(1)
-        Path("tools").mkdir()
-        Path("tools.py").rename("tools/report.py")
-        status, lines = self.hosts[0].install()
-        self.assertEqual(status, 0, lines)
-        self.assertIn("/etc/relay/tools.py", "\n".join(lines))
 
     def test_host_goes_back_if_its_node_does_not_start(self):
         self.go_live(1)
@@ -299,6 +291,8 @@ class HostTests(HostCase):
 
 class LastReleaseTests(HostCase):
     """The last release has written the project and its scripts, and runs on the hosts until today's is installed."""
+
+    update_options = ("--in-turn",)
 
     def setUp(self):
         require("history")

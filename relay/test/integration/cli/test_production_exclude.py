@@ -36,6 +36,9 @@ class ExcludeTests(SynchronousTestCase):
         for secret in ("keys [dev]/token", "keys/[a", "a\\b/token", "a\\[b]*/token", "token ", "to\nken"):
             self.assertEqual(self.shipped_files(secret), [], repr(secret))
 
+    def test_files_with_the_developers_variables_stay_behind(self):
+        self.assertEqual(self.shipped_files("token", ".env", ".env.local", ".envrc", ".direnv/dump"), [])
+
     def test_wildcard_in_its_name_holds_back_no_other_file(self):
         for secret in ("page*", "page?", "page[s]"):
             self.assertEqual(self.shipped_files(secret, "pages"), ["pages"], secret)

@@ -24,6 +24,9 @@ read -r key
 cat >/dev/null
 printf '%s\\n' "$*" >>"$HOSTS/commands"
 [ -f "$HOSTS/$host" ] || exit 255
+case $2 in sudo*) [ "$(cat "$HOSTS/$host")" != password ] || exit 1 ;; esac
+case $2 in *true) exit ;; esac
+[ "$(cat "$HOSTS/$host")" != bare ] || exit 127
 case $2 in
     *"if [ -f /etc/nginx"*) exit ;;
     *"systemctl stop relay"*) action=stop ;;
@@ -73,7 +76,10 @@ class DeployCase(SynchronousTestCase):
             (self.hosts / name.replace("_", "-")).write_text(f"{text}\n")
 
     def deploy(self, states, *options, status=0):
-        """Run the script against hosts in these ``states``, and return what it changed. "lost" is unreachable."""
+        """Run the script against hosts in these ``states``, and return what it changed.
+
+        A host that is "lost" is unreachable, one that is "bare" lacks relay, and with "password" its sudo fails.
+        """
         for number, state in enumerate(states.split(), 1):
             if state != "lost":
                 (self.hosts / str(number)).write_text(f"{state}\n")
@@ -122,6 +128,16 @@ class UpdateTests(DeployCase):
     def test_nothing_changes_while_a_host_is_lost(self):
         self.assertEqual(self.deploy("ready ready lost", status=1), [])
         self.assertIn("--replace", self.errors)
+
+    def test_sudo_that_wants_a_password_is_not_taken_for_a_lost_host(self):
+        self.relay("production", "--ssh-user=admin")
+        self.assertEqual(self.deploy("ready ready password", status=1), [])
+        self.assertIn("SSH reaches admin@10.0.0.3, but sudo fails", self.errors)
+        self.assertNotIn("--replace", self.errors)
+
+    def test_host_without_relay_is_not_taken_for_a_lost_one(self):
+        self.assertEqual(self.deploy("ready ready bare", status=1), [])
+        self.assertIn("10.0.0.3 lacks a working relay", self.errors)
 
     def test_unknown_option(self):
         self.assertEqual(self.deploy("ready ready ready", "--force", status=2), [])

@@ -179,10 +179,6 @@ class WaitTests(SynchronousTestCase):
         with self.assertRaisesRegex(SystemExit, "not ready: no Redis"):
             on_host.main("wait")
 
-    def test_script_of_the_user_outlasts_it(self):
-        on_host.main("wait-patiently")
-        self.assertEqual(self.clock.seconds(), 120)
-
 
 class HidingFileTests(SynchronousTestCase):
     def hiding_files(self, installed, shipped):
