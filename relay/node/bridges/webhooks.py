@@ -50,6 +50,8 @@ class WebhookService(NodeService):
 
     def stopService(self) -> None:
         """Stop sending. Unsent events stay in the store."""
+        if not self.running:  # The start has failed before this service's turn.
+            return
         super().stopService()
         self._node[CoreService].hub.losses.send_events()
         if self.webhooks is not None and self._tracker is not None:
