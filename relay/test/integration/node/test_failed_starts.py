@@ -23,7 +23,7 @@ def refuse_to_start(service):
 class FailedStartTests(TestCase):
     def setUp(self):
         silent_server = self.enterContext(socket.create_server(("127.0.0.1", 0)))
-        self.silent_address = "127.0.0.1:{}".format(silent_server.getsockname()[1])
+        self.silent_address = f"127.0.0.1:{silent_server.getsockname()[1]}"
         # This search precedes the services, and would wait for the other nodes at each start.
         self.patch(RelayService, "_reject_incompatible_nodes", lambda node, deployment: None)
 
