@@ -395,12 +395,9 @@ class ClusterService(Service):
 
     def is_reported_as_removed(self) -> bool:
         """Return whether most of the other voters say that this node was removed. One alone may be out of date."""
-        if self.groups is None:
+        if self.groups is None or self.groups.groups[KV_GROUP].leader:
             return False
-        status = self.groups.groups[KV_GROUP].status()
-        if status.leader and status.node in (*status.voters, *status.learners):
-            return False
-        other_voters = set(status.voters) - {status.node}
+        other_voters = set(self.groups.groups[KV_GROUP].status().voters) - {self.identity.node}
         return 2 * len(other_voters & self._removal_witnesses) > len(other_voters)
 
     def was_member(self, node: NodeId) -> bool:

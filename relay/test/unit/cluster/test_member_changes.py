@@ -104,8 +104,10 @@ class MemberChangeTests(SynchronousTestCase):
         self.assertIn("node 27 is not a member", str(self.assertRaises(Conflict, self.change, "remove", 27)))
 
     def test_leader_that_lags_in_another_group_changes_nothing(self):
-        self.cluster.cut(1, 2)
+        self.following.clear()
+        self.cluster.call(self.cluster[2].group(2).remove, 1)
         error = self.assertRaises(Unavailable, self.change, "add", 4)
+        self.assertIn("the Raft groups 2 have no leader, or this node lags", str(error))
         self.assertEqual((error.outcome, self.cluster[1].group().status().learners), ("not_done", ()))
 
     def test_group_is_taken_from_a_leader_that_does_not_notice_its_removal(self):
