@@ -54,7 +54,7 @@ STORE_COUNTERS: Final = {
 STORE_GAUGES: Final = {
     "full": "1 while the disk is full.",
     "waiting_bytes": "Bytes waiting to be written to the store.",
-    "room_bytes": "Bytes by which the store file can still grow, as last measured.",
+    "room_bytes": "Bytes that the store can still take, in its file and on its disk, as last measured.",
     "log_bytes": "Size of SQLite's write-ahead log; it grows while another program holds a long read.",
     "memory_bytes": "Bytes held by the in-memory store.",
 }

@@ -26,8 +26,8 @@ class Store(Section, frozen=True, kw_only=True):
         Meta(
             ge=1_048_576,
             le=WHOLE_MAX,
-            description="largest size of the file, without its write-ahead log; beyond it, new messages are refused "
-            "as `full`",
+            description="largest size of the file, without its write-ahead log; near it, new messages are refused "
+            "as `full`, first those of the largest channels and queues",
         ),
     ] = 17_179_869_184
     memory_bytes_max: Annotated[

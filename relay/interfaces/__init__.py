@@ -14,6 +14,7 @@ public interfaces of its submodules:
     link_version    the version of what nodes tell each other, and the handling of incompatible nodes
     raft            Raft groups, their state machines and transport, and elections
     capacity        the limits that all realms share, and when they become a problem
+    space           who may still write to a store that is filling up
     problems        the conditions of a node that an operator should know about
     plugin          plugins, and the node API available to them
     typed           makes an interface, and ``implementer``, understood by type checkers

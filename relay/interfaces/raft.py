@@ -94,6 +94,9 @@ class IFileReplicaMachine(IStateMachine):
     def sync() -> None:
         """Make the file durable for the next call to ``snapshot``. This runs in a worker thread, so it may block."""
 
+    def admit_copy() -> bool:
+        """Return whether the disk has room for an ``export``. If not, the machine reports that to the operator."""
+
     def export(index: int) -> Generator[bytes]:
         """Yield a verified copy of the state, with the entries up to ``index``. This runs in a worker thread."""
 

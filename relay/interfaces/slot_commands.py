@@ -294,6 +294,14 @@ class ReportDigest(msgspec.Struct, array_like=True, tag="digest"):
     digest: bytes
 
 
+class ReportRoom(msgspec.Struct, array_like=True, tag="room"):
+    """Announce how much of the group's data fits on the disk of ``node``; see ``relay.interfaces.space``."""
+
+    node: Whole
+    file_bytes_max: Whole
+    burst_bytes: Whole
+
+
 class _ResetEpochs(msgspec.Struct, array_like=True, tag="epochs"):
     """Give every channel a new epoch, because the group has lost entries that ``node`` had committed.
 
@@ -312,6 +320,7 @@ Operation = (
     | AdvanceTime
     | Audit
     | ReportDigest
+    | ReportRoom
     | _ResetEpochs
     | Import
     | ImportRecords

@@ -171,6 +171,12 @@ class ILastValues(Interface):
     def keep(batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
         """Store or replace last values. An empty frame deletes one. Each channel may appear only once in the batch."""
 
+    def refusal(size: int) -> str:
+        """Return why the store has no room for a value of ``size`` bytes, or ""."""
+
+    def read_stored(values: Sequence[LastValue], done: Callable[[Sequence[LastValue] | RelayError], None]) -> None:
+        """Read what is stored for the channel of each of ``values``. A missing value has an empty frame."""
+
     def take() -> Sequence[LastValue]:
         """Return the last values that were found when the store was opened. This works only once.
 

@@ -34,7 +34,7 @@ from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.node.storage import disk_space
+from relay.store.filesystem import disk_space
 from relay.util.process_limits import resident_bytes
 from relay.util.version import installed_version
 

@@ -12,6 +12,7 @@ from twisted.internet.defer import Deferred, succeed
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config, Listener
 from relay.core.hub import Hub
+from relay.core.last_values.stored import StoredTable
 from relay.core.last_values.table import LastValueTable
 from relay.core.last_values.writes import ValueWriter
 from relay.core.stores import Stores, local_histories
@@ -73,7 +74,7 @@ class SingleProcess:
         store = node[StorageService].last_values
         if store is None:
             return LastValueTable(hub)
-        return LastValueTable(hub, self._value_writer(hub, store.keep), store.take)
+        return StoredTable(hub, self._value_writer, store)
 
     def choose_run_id(self, proposal: str) -> str:
         """Return the ID of this run of the node, which is the proposal of its first process."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from typing import Final
 
@@ -15,6 +14,7 @@ from relay.interfaces.storage import IHistoryCatalog
 from relay.node.data_layout import check_data_directory
 from relay.node.service import NodeService, NodeServices
 from relay.store.factory import StoreFactory
+from relay.store.filesystem import disk_space
 from relay.util.monotonic_clock import monotonic_with_suspend
 
 FREE_BYTES_MIN: Final = 1 << 20
@@ -92,6 +92,8 @@ class StorageService(NodeService):
                 "or lower the channels' history limits",
             )
         yield from capacity_problems(self.stores.capacities())
+        # A cluster's stores report the disk, and name the larger channels.
+        yield from self.stores.space_problems(reports_disk=not self.shares_disk)
 
     def history_catalogs(self) -> list[IHistoryCatalog]:
         """Return the node's own history stores."""
@@ -106,15 +108,6 @@ class StorageService(NodeService):
         """Flush pending writes and close the stores."""
         super().stopService()
         return self.stores.stop()
-
-
-def disk_space(directory: str) -> tuple[int, int]:
-    """Return the free and total bytes of a directory's file system, or (0, 0) if they cannot be determined."""
-    try:
-        usage = shutil.disk_usage(directory)
-    except OSError:  # A node that has stored nothing may not have a data directory.
-        return 0, 0
-    return usage.free, usage.total
 
 
 def disk_problem(cause: str) -> Problem:

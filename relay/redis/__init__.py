@@ -39,5 +39,6 @@ Modules:
     history_subscriber    delivers publications once each, and fetches missed ones
     transport             links between nodes, with ``shard_inboxes`` and ``missing_nodes``
     presence, users       last-seen times; users' passwords and channels
+    memory                the room in a server's memory
     state/                the other stores of ``store.kind: redis``
 """

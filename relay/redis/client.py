@@ -16,6 +16,7 @@ from zope.interface import implementer
 from relay.config.addresses import format_host_port
 from relay.redis.cluster import Address, EndpointFactory, RedisCluster, slot_of
 from relay.redis.connection import REPLICA, NotSent, OutageLog, RedisConnection, RedisCredentials, Word, limit_attempt
+from relay.redis.memory import ServerMemory
 from relay.redis.script_sender import ScriptSender
 from relay.redis.sentinel import SentinelEndpoint
 
@@ -129,6 +130,16 @@ class RedisClient:
     def mark_full(self) -> None:
         """Record that a server has reached its ``maxmemory``. Call this if a script has caught that error itself."""
         self._full_until_s = self._clock.seconds() + FULL_S
+
+    @property
+    def is_memory_low(self) -> bool:
+        """Whether any server is approaching the limit of its memory."""
+        return any(primary.memory.is_low for primary in self.primaries)
+
+    def memory_of(self, key: str) -> ServerMemory:
+        """Return the memory of the primary that serves ``key``."""
+        primary = self.entry if self.cluster is None else self.cluster.find_primary(key)
+        return ServerMemory() if primary is None else primary.memory
 
     def replication_id(self, key: str) -> str:
         """Return the start of the replication ID of the primary that serves ``key``, or "" if it is not known.

@@ -169,10 +169,13 @@ class RedisCluster:
 
     def server_info(self, key: str) -> dict[str, str]:
         """Return the reply to INFO of the primary that serves ``key``. It is empty before the first connection."""
+        primary = self.find_primary(key)
+        return {} if primary is None else primary.info
+
+    def find_primary(self, key: str) -> RedisConnection | None:
+        """Return the connection to the primary that serves ``key``, if that is known."""
         address = self._owners[slot_of(key)]
-        if address is None or address not in self._connections:
-            return {}
-        return self._connections[address].info
+        return None if address is None else self._connections.get(address)
 
     @property
     def primaries(self) -> list[RedisConnection]:

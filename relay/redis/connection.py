@@ -37,6 +37,7 @@ from txredisapi import TimeoutError as ReplyTimeout
 from zope.interface import implementer
 
 from relay.redis.durability import Durability, WriteConfirmer
+from relay.redis.memory import ServerMemory
 from relay.redis.replicas import ReplicaRecord
 from relay.redis.server_clock import ServerClock, is_forbidden
 from relay.util.beat import start_aligned
@@ -149,6 +150,7 @@ class RedisConnection:
         self.login_id = ""
         self.requires_hash_tags = False
         self.server_clock = ServerClock()
+        self.memory = ServerMemory()
         self.replicas = ReplicaRecord()
         self.confirmer: WriteConfirmer | None = None
         self._stopped = False
@@ -243,6 +245,7 @@ class RedisConnection:
 
     def _inspect(self, reply: bytes) -> None:
         self.info = parse_info(reply)
+        self.memory.observe(self.info)
         if self.info.get("loading") == "1":
             raise NotConnected("the server is loading its data")
         if self.cluster and self.info.get("redis_version", "").startswith(("5.", "6.")):
@@ -284,7 +287,7 @@ class RedisConnection:
         self._up(protocol)
 
     def _check_role(self) -> None:
-        """Reconnect if the server has become a replica, and keep its replication ID in ``info`` up to date.
+        """Reconnect if the server has become a replica, and keep its replication ID and ``memory`` up to date.
 
         This has to be polled, because Redis does not disconnect its clients when a primary is demoted.
         """
@@ -301,6 +304,9 @@ class RedisConnection:
 
         if not self._is_checking_role:
             self._is_checking_role = True
+            # Redis 6 accepts only one section. Replies arrive in order, so ``answered`` follows this one.
+            reading = self.execute("INFO", "memory").addCallback(parse_info)
+            reading.addCallbacks(self.memory.observe, lambda failure: failure.trap(RedisError))
             self.execute("INFO", "replication").addBoth(answered)
 
     def _observe_replicas(self) -> None:

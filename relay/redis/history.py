@@ -35,6 +35,7 @@ from twisted.python.failure import Failure
 from txredisapi import RedisError, ResponseError
 from zope.interface import implementer
 
+from relay.core.queues.window import OVERHEAD_BYTES
 from relay.errors import Conflict, Full, RelayError, RemoteProtocolError, Unavailable
 from relay.interfaces import IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication
@@ -42,6 +43,7 @@ from relay.redis import scripts
 from relay.redis.client import ID_LETTERS, RedisClient
 from relay.redis.connection import NotSent, Word, log
 from relay.redis.durability import NotConfirmed
+from relay.redis.memory import NO_ROOM, ServerMemory
 from relay.redis.state.damage import report_damage
 
 EPOCH_BYTES: Final = 6
@@ -109,6 +111,7 @@ class RedisHistory:
     Attributes:
         broadcast_channel: The pub/sub channel on which a single Redis sends all publications.
         full_realms: The realms whose histories may not grow.
+        realm_bytes: How much the largest realms hold on each server, while memory is low.
     """
 
     def __init__(
@@ -125,6 +128,7 @@ class RedisHistory:
         self.has_channel_topics = has_channel_topics
         self.broadcast_channel = f"{names}:feed"
         self.full_realms: frozenset[str] = frozenset()
+        self.realm_bytes: dict[str, int] = {}
         self._client = client
         self._names = names
         self._idle_ms = idle_ms
@@ -250,12 +254,13 @@ class RedisHistory:
         new_epoch = self._random_bytes(EPOCH_BYTES).hex()
         arguments = f"{prefix}:h:", self._run_id(), self._idle_ms, self.topic(partition), new_epoch
         topics_flag = int(self.has_channel_topics)
+        memory = self._client.memory_of(prefix)
 
         calls: list[Deferred[None]] = []
         for appends in _split_batch([append for part in parts for append in part.appends]):
-            rows, frames = self._encode_appends(appends)
+            rows, frames = self._encode_appends(appends, memory)
             reply = self._call(scripts.APPEND, prefix, rows, *arguments, topics_flag, *frames, durable=True)
-            calls.append(reply.addBoth(self._appended, appends).addErrback(_log_failure))
+            calls.append(reply.addBoth(self._appended, appends, memory).addErrback(_log_failure))
         answered: Deferred[Any] = calls[0] if len(calls) == 1 else gatherResults(calls)
         return answered.addCallback(self._report_parts, parts)
 
@@ -270,7 +275,7 @@ class RedisHistory:
         """Accept runs of any size."""
         return True
 
-    def _encode_appends(self, appends: list[HistoryAppend]) -> tuple[bytes, list[bytes]]:
+    def _encode_appends(self, appends: list[HistoryAppend], memory: ServerMemory) -> tuple[bytes, list[bytes]]:
         """Return the rows and the frames for the ``APPEND`` script."""
         rows = []
         frames: list[bytes] = []
@@ -292,6 +297,7 @@ class RedisHistory:
                 retention.age_ms_max,
                 _deletion_counter(append.realm, append.channel),
                 append.realm in self.full_realms,
+                memory.owner_bytes_max(_size_of(append), self.realm_bytes.get(append.realm, 0)),
                 append.retained,
                 append._follows,
             )
@@ -300,7 +306,7 @@ class RedisHistory:
             rows.append(row)
         return _pack(rows), frames
 
-    def _appended(self, result: Any, appends: list[HistoryAppend]) -> None:
+    def _appended(self, result: Any, appends: list[HistoryAppend], memory: ServerMemory) -> None:
         if isinstance(result, Failure):
             if result.check(ResponseError, NotConfirmed):
                 self._record_rejection(result.getErrorMessage())
@@ -312,7 +318,11 @@ class RedisHistory:
             append.offset = offset
             append.epoch = epoch
             append.repeated = status == scripts.DUPLICATE
-            if status == scripts.CONFLICT:
+            if status == scripts.STORED:
+                memory.charge(_size_of(append))
+            elif status == scripts.NO_ROOM:
+                append.error = Full(NO_ROOM)
+            elif status == scripts.CONFLICT:
                 append.error = Conflict("another message was stored under that idempotency key")
             elif status == scripts.REALM_FULL:
                 append.error = Full(REALM_LIMIT_REACHED)
@@ -504,6 +514,10 @@ def _split_batch(appends: list[HistoryAppend]) -> Iterator[list[HistoryAppend]]:
             frame_count = 0
         frame_count += 1 + len(append.more)
     yield appends[start:]
+
+
+def _size_of(append: HistoryAppend) -> int:
+    return len(append.frame) + sum(map(len, append.more)) + OVERHEAD_BYTES * (1 + len(append.more))
 
 
 def _log_failure(failure: Failure) -> None:

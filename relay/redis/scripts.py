@@ -77,6 +77,7 @@ FAILED: Final = 4
 """Redis rejected one of the row's commands. Its error message takes the place of the epoch."""
 SKIPPED: Final = 5
 """The row follows one that has to be sent again."""
+NO_ROOM: Final = 6
 
 READ: Final = COMMON + read_lua("history/read")
 """The script that reads one page of a channel's history.

@@ -24,6 +24,7 @@ from twisted.logger import Logger
 from relay.config.store import Store
 from relay.interfaces import IHistory, ILastValues, IPresence, IQueueStore, ISessionStore
 from relay.interfaces.capacity import Capacity
+from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.memory.store import MemoryStore
@@ -191,6 +192,14 @@ class StoreFactory:
             if store is not None:
                 yield from store.capacities()
 
+    def space_problems(self, reports_disk: bool) -> list[Problem]:
+        """Return the problems of a SQLite store that is filling up its file and, if ``reports_disk``, its disk."""
+        if self._sqlite is None:
+            return []
+        from relay.store.sqlite.store import space_problems
+
+        return space_problems([self._sqlite], reports_disk)
+
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
@@ -219,4 +228,6 @@ class StoreFactory:
         if self._memory is not None:
             self._memory.sweep()
         if self._sqlite is not None:
-            self._sqlite.tick()
+            from relay.store.sqlite.store import tick_together
+
+            tick_together([self._sqlite])

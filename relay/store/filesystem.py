@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 from typing import Protocol
 
 from relay.util import platforms
@@ -195,3 +196,12 @@ class OsFileSystem:
     def sync_directory(self, path: str) -> None:
         """Call fsync(2) on the directory."""
         platforms.sync_directory(path)
+
+
+def disk_space(directory: str) -> tuple[int, int]:
+    """Return the free and total bytes of a directory's file system, or (0, 0) if they cannot be determined."""
+    try:
+        usage = shutil.disk_usage(directory)
+    except OSError:  # A node that has stored nothing may not have a data directory.
+        return 0, 0
+    return usage.free, usage.total

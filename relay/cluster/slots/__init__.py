@@ -41,5 +41,6 @@ The modules:
     orphaned_sessions   Takes over the persistent sessions of a lost node.
     import_plan         Tracks the data imports that a new cluster must wait for.
     idempotency_expiry  Expires idempotency keys.
+    majority_room       Keeps a node from proposing more than a majority of the disks can take.
     disk_watch          Handles a full disk, and compacts the logs of idle groups.
 """

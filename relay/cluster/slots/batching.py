@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from relay.cluster.slots.interfaces import AppliedEntry
+from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import Full, LimitExceeded, RelayError, Unavailable
 from relay.interfaces.slot_commands import Operation
@@ -24,6 +24,8 @@ COMMAND_BYTES_MAX: Final = 262_144
 """The size limit of one command. An item that exceeds the limit gets a command of its own."""
 COMMAND_ITEMS_MAX: Final = 2000
 """The maximum number of items in one command."""
+ANY_OWNER_BYTES: Final = 1 << 62
+"""More than any channel or queue holds."""
 
 
 class _Batch:
@@ -53,6 +55,7 @@ class CommandBatcher[Item]:
         checked: Whether the items are new messages. New messages have a timestamp (``at_ms``) that must be checked, and
             count against the storage limits.
         room_needed: Given a new message and its size, returns how many bytes must be free to store it.
+        owner_bytes: Returns the size of the channel or queue that a new message would enlarge, if any.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class CommandBatcher[Item]:
         *,
         checked: bool = True,
         room_needed: Callable[[Item, int], int] = lambda item, size: size,
+        owner_bytes: Callable[[ReplicaStore, Item], int | None] = lambda store, item: None,
     ) -> None:
         self._slots = slots
         self._bytes_max = bytes_max
@@ -73,6 +77,7 @@ class CommandBatcher[Item]:
         self._record_result = record_result
         self._checked = checked
         self._room_needed = room_needed
+        self._owner_bytes = owner_bytes
         self._queues_by_group: defaultdict[int, deque[_Batch]] = defaultdict(deque)
 
     def send(self, batch: Sequence[Item], done: Callable[[Sequence[Item]], object]) -> None:
@@ -92,10 +97,10 @@ class CommandBatcher[Item]:
                 if is_clock_skewed and clock.is_from_system_clock(item.at_ms):  # type: ignore[attr-defined]  # see ``checked``
                     raise Unavailable("this node's clock is wrong, so it assigns no timestamps; use another node")
                 try:
-                    slot.check_writable(realm, size if self._checked else 0)
+                    slot.check_writable(realm, size if self._checked else 0, ANY_OWNER_BYTES)
                 except Full:
-                    # Asking only now saves a call for each message while the store has room.
-                    slot.check_writable(realm, self._room_needed(item, size))
+                    # Asking only now saves two calls for each message while the store has room for everybody.
+                    slot.check_writable(realm, self._room_needed(item, size), self._owner_bytes(slot.store, item))
             except RelayError as error:
                 item.error = error  # type: ignore[attr-defined]  # all records have it
                 continue

@@ -17,6 +17,7 @@ from msgspec import structs
 from zope.interface import implementer
 
 from relay.cluster.slots.batching import CommandBatcher
+from relay.cluster.slots.interfaces import ReplicaStore
 from relay.cluster.slots.manager import SlotManager
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IRunHistory, ISharedHistory
@@ -39,7 +40,9 @@ class SlotHistory:
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
         self._command_bytes_max = command_bytes_max
-        self._batcher = CommandBatcher(slots, command_bytes_max, _locate_append, appends_of, _record_result)
+        self._batcher = CommandBatcher(
+            slots, command_bytes_max, _locate_append, appends_of, _record_result, owner_bytes=_owner_bytes
+        )
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
@@ -104,6 +107,10 @@ def _unavailable_result(reason: str) -> HistoryResult:
 def _locate_append(append: HistoryAppend) -> tuple[str, str, int]:
     overhead = _overhead_bytes(len(append.realm) + len(append.channel) + len(append.key), len(append.more))
     return append.realm, append.channel, len(append.frame) + sum(map(len, append.more)) + overhead
+
+
+def _owner_bytes(store: ReplicaStore, append: HistoryAppend) -> int | None:
+    return store.growing_channel_bytes(append)
 
 
 def _overhead_bytes(name_characters: int, extra_frames: int) -> int:

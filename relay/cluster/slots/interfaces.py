@@ -12,8 +12,8 @@ from typing import Any, Protocol
 from relay.errors import RelayError
 from relay.interfaces import IHistory, IQueueStore
 from relay.interfaces.capacity import Capacity
-from relay.interfaces.records import LastValue, OwnedSession, StoredSession
-from relay.interfaces.slot_commands import Command
+from relay.interfaces.records import HistoryAppend, LastValue, OwnedSession, StoredSession
+from relay.interfaces.slot_commands import Command, ReportRoom
 
 
 class AppliedEntry(Protocol):
@@ -93,11 +93,13 @@ class ReplicaStore(Protocol):
         diverged: Whether the file is intact, but disagrees with the other replicas.
         digest: The log index of the latest audit, and the hash of the store's contents at that index. An audit is a log
             entry at which all replicas compute this hash, in order to compare their contents.
+        majority_room: What ``refusal`` applies besides this node's own room, if a majority's disks are low.
     """
 
     damage: str
     diverged: bool
     digest: tuple[int, bytes] | None
+    majority_room: ReportRoom | None
 
     @property
     def needs_copy(self) -> bool:
@@ -139,6 +141,13 @@ class ReplicaStore(Protocol):
         """An error message while writes are waiting for disk space, or ''."""
 
     @property
+    def is_disk_low(self) -> bool:
+        """Whether the disk is so full that the other nodes should know."""
+
+    def report_room(self, node: int) -> ReportRoom:
+        """Describe the room on the disk of this node, whose number is ``node``."""
+
+    @property
     def key_count(self) -> int:
         """The number of idempotency keys."""
 
@@ -164,8 +173,17 @@ class ReplicaStore(Protocol):
     def flush_applied(self, done: Callable[[], object]) -> None:
         """Call ``done`` once all entries applied so far are visible to reads."""
 
-    def refusal(self, realm: str, size: int) -> str:
-        """Return the reason why ``size`` more bytes must not be proposed for a realm, or ''."""
+    def growing_channel_bytes(self, append: HistoryAppend) -> int | None:
+        """Return the cached size of a publication's channel, or None if the publication would not enlarge it."""
+
+    def refusal(self, realm: str, size: int, owner_bytes: int | None = None) -> str:
+        """Return the reason why ``size`` more bytes must not be proposed for a realm, or ''.
+
+        ``owner_bytes`` is the size of the channel or queue that would grow, if any.
+        """
+
+    def admit_copy(self) -> bool:
+        """Return whether the disk has room for an ``export``. If not, the node reports a problem."""
 
     def find_expired(self, now_ms: int, done: Callable[[bool], None]) -> None:
         """Report whether advancing the log's time to ``now_ms`` would let the replicas delete anything."""

@@ -155,14 +155,14 @@ class SlotGroup:
         self._machine.on_restored.append(restored)
         self.on_imported.append(restored)
 
-    def check_writable(self, realm: str, size: int) -> None:
-        """Raise ``Unavailable`` or ``Full`` if ``size`` more bytes cannot be stored for ``realm``."""
+    def check_writable(self, realm: str, size: int, owner_bytes: int | None = None) -> None:
+        """Raise ``Unavailable`` or ``Full`` if ``size`` more bytes cannot be stored; see ``ReplicaStore.refusal``."""
         if self._has_lost_majority():
             raise Unavailable("the cluster has no majority: this node is cut off, or too many others are down")
         reason = self.supervisor.write_refusal()
         if reason:
             raise Unavailable(reason)
-        refusal = self.proposer.refusal or self.store.refusal(realm, size)
+        refusal = self.proposer.refusal or self.store.refusal(realm, size, owner_bytes)
         if refusal:
             raise Full(refusal)
 

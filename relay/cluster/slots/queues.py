@@ -11,6 +11,7 @@ from typing import Final
 from zope.interface import implementer
 
 from relay.cluster.slots.batching import CommandBatcher
+from relay.cluster.slots.interfaces import ReplicaStore
 from relay.cluster.slots.manager import SlotManager
 from relay.errors import Full, RelayError, Unavailable
 from relay.interfaces import IQueueStore
@@ -28,7 +29,13 @@ class SlotQueues:
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
         self._put_batcher = CommandBatcher(
-            slots, command_bytes_max, _locate_put, puts_of, _record_put_result, room_needed=_room_needed
+            slots,
+            command_bytes_max,
+            _locate_put,
+            puts_of,
+            _record_put_result,
+            room_needed=_room_needed,
+            owner_bytes=_owner_bytes,
         )
         self._settlement_batcher = CommandBatcher(
             slots, command_bytes_max, _locate_settlement, settles_of, _record_settlement_result, checked=False
@@ -121,6 +128,11 @@ def _room_needed(put: QueuePut, size: int) -> int:
     if not put.freed_bytes:
         return size
     return max(0, len(put.frame) + ROW_BYTES - put.freed_bytes)
+
+
+def _owner_bytes(store: ReplicaStore, put: QueuePut) -> int | None:
+    # A message that replaces another records how a job has ended, which lets the job's queue shrink.
+    return None if put.freed_bytes else store.queue_bytes(put.realm, put.queue)
 
 
 def _record_put_result(put: QueuePut, result: QueuePut) -> None:

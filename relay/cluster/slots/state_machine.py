@@ -129,6 +129,10 @@ class SlotMachine:
         """
         return iter((self._snapshot,))
 
+    def admit_copy(self) -> bool:
+        """Return whether the disk has room for an ``export``."""
+        return self.store.admit_copy()
+
     def export(self, index: int) -> Generator[bytes]:
         """Yield a verified copy of the store for another node. This runs in a background thread."""
         return self.store.export(index)

@@ -21,10 +21,11 @@ from typing import Final
 from relay.cluster.clock import ClusterClock
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
+from relay.cluster.slots.majority_room import MajorityRoom
 from relay.cluster.slots.proposer import OrderedProposer
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
-from relay.interfaces.slot_commands import AdvanceTime, Audit, Operation, ReportDigest, _ResetEpochs
+from relay.interfaces.slot_commands import AdvanceTime, Audit, Operation, ReportDigest, ReportRoom, _ResetEpochs
 
 AUDIT_S: Final = 30.0
 VERIFY_S: Final = 86_400.0
@@ -56,6 +57,7 @@ class ReplicaSupervisor:
         self._proposer = proposer
         self._clock = clock
         self._monotonic_s = monotonic_s
+        self._room = MajorityRoom(group, store, proposer, monotonic_s)
         self._verify_at_s = 0.0
         self._audit_at_s = 0.0
         self._audit_due = True
@@ -95,6 +97,8 @@ class ReplicaSupervisor:
             if len(self._reports) > AUDITS_KEPT:
                 del self._reports[min(self._reports)]
             self._compare_digests()
+        elif type(operation) is ReportRoom:
+            self._room.record(operation)
         elif type(operation) is _ResetEpochs:
             self._recorded_forks[operation.node] = operation.index
             self._has_changed = True
@@ -129,6 +133,7 @@ class ReplicaSupervisor:
         if now_s >= self._verify_at_s:
             self._verify_at_s = now_s + VERIFY_S
             store.verify()
+        self._room.poll()
         self._compare_digests()
 
         now_ms = self._clock.agreed_ms()

@@ -1,7 +1,8 @@
 """Last values: the latest message of each channel, which MQTT calls a retained message.
 
-base                the interface, of which the deployment chooses one of these three implementations:
+base                the interface, of which the deployment chooses one of these implementations:
   table             a table that this process owns
+  stored            such a table, whose values are written to the node's store
   following         a table that follows an authority: a Raft log, or worker 0
   reader            a reader of Redis, which holds no values
 writes              writing published values to their store

@@ -58,7 +58,7 @@ class ValuesRefused(Full):
 class ValueWriter:
     """Writes to a store that only this process uses, so it also stores the values that arrive from other nodes."""
 
-    _effect_of_failure = "exist only in memory"
+    _effect_of_failure = "reach only current subscribers"
 
     def __init__(self, hub: Hub, keep: Keep) -> None:
         self.keep = keep

@@ -25,6 +25,7 @@ from relay.redis.connection import RedisCredentials
 from relay.redis.durability import Durability
 from relay.redis.history import RedisHistory, declared_keys
 from relay.redis.history_catalog import RedisHistoryCatalog
+from relay.redis.memory import low_memory_problem
 from relay.redis.presence import RedisPresence
 from relay.redis.sentinel import SentinelEndpoint
 from relay.redis.state.keyspace import OUT_OF_MEMORY
@@ -83,6 +84,8 @@ class RedisStorageService(RedisClientService):
         presence: The store of last-seen times, which also writes to the node's own store.
     """
 
+    _reports_low_memory = True
+
     def __init__(self, node: NodeServices, has_channel_topics: bool = False) -> None:
         super().__init__(node, writes=True)
         self._node = node
@@ -136,6 +139,8 @@ class RedisStorageService(RedisClientService):
             yield Problem("redis", f"Redis rejects publications: {error}; check the server's memory, state and ACL")
         else:
             yield from super().problems()
+        if self._reports_low_memory and self.client.is_memory_low and has_histories(self._node.config):
+            yield low_memory_problem(largest=())
 
 
 class RedisOnlyStorageService(RedisStorageService):
@@ -145,6 +150,8 @@ class RedisOnlyStorageService(RedisStorageService):
         routing_client: A second client for lookups and links, because waiting for a durable write blocks the
             connections of the first.
     """
+
+    _reports_low_memory = False  # ``RedisStateService`` does, because it knows the largest channels and queues.
 
     def __init__(self, node: NodeServices) -> None:
         super().__init__(node, has_channel_topics=True)

@@ -16,6 +16,7 @@ from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.history import to_relay_error
 from relay.redis.lua_files import read_lua
+from relay.redis.memory import ServerMemory
 from relay.redis.scripts import REPLICATION_ID
 from relay.util.coroutines import error_as_result
 
@@ -42,6 +43,11 @@ class Keyspace:
     def primary(self) -> str:
         """The replication ID of the server that has the keys, as far as it is known."""
         return self._client.replication_id(self.state_key)
+
+    @property
+    def memory(self) -> ServerMemory:
+        """The memory of the server that has the keys."""
+        return self._client.memory_of(self.state_key)
 
     def run(self, script: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
         """Run a script. Scripts run and finish in the order of the calls, and fail with ``RelayError``.

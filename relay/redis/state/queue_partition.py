@@ -11,7 +11,6 @@ acquires the partition next reads it afresh.
 from __future__ import annotations
 
 import secrets
-from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -20,8 +19,10 @@ from twisted.python.failure import Failure
 
 from relay.errors import Unavailable
 from relay.interfaces.records import QueueState
+from relay.interfaces.space import Owner
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
+from relay.redis.memory import ServerMemory
 from relay.redis.state import queue_scripts
 from relay.redis.state.keyspace import Keyspace
 
@@ -90,8 +91,13 @@ class QueuePartition:
             if cursor == b"0":
                 return list(states.values())
 
-    async def measure_realms(self) -> Counter[str]:
-        """Return the size in bytes of each realm's queues, whoever owns the partition. Raises ``RelayError``."""
+    @property
+    def memory(self) -> ServerMemory:
+        """The memory of the server that holds the partition."""
+        return self._keyspace.memory
+
+    async def measure_queues(self) -> list[Owner]:
+        """Return the size of each queue that has messages, whoever owns the partition. Raises ``RelayError``."""
         queue_bytes: dict[bytes, int] = {}
         cursor = b"0"
         while True:
@@ -100,11 +106,7 @@ class QueuePartition:
             if cursor == b"0":
                 break
 
-        realm_bytes: Counter[str] = Counter()
-        for name, size in queue_bytes.items():
-            realm, _, _ = name.decode().partition("\0")
-            realm_bytes[realm] += size
-        return realm_bytes
+        return [Owner(size, "queue", *name.decode().split("\0", 1)) for name, size in queue_bytes.items()]
 
     def confirm_ownership(self) -> Deferred[None]:
         """Check that the partition has no new owner. Fails with ``RelayError``."""

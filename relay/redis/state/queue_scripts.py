@@ -21,6 +21,7 @@ QUEUE_FULL: Final = 3
 TOO_MANY_QUEUES: Final = 4
 REDIS_FULL: Final = 5
 REALM_FULL: Final = 6
+NO_ROOM: Final = 7
 
 ACQUIRE: Final = PRELUDE + read_lua("queues/acquire")
 

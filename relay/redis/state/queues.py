@@ -20,6 +20,7 @@ from relay.interfaces.last_runs import LAST_RUN_KEY, expiring_key_of, horizon_s
 from relay.interfaces.records import LOAD_BYTES_MIN, QueueItem, QueuePut, QueueSettlement, QueueState
 from relay.redis.client import RedisClient
 from relay.redis.history import REALM_LIMIT_REACHED
+from relay.redis.memory import NO_LIMIT, NO_ROOM, ServerMemory
 from relay.redis.state import queue_scripts as scripts
 from relay.redis.state.damage import decode_or_skip
 from relay.redis.state.keyspace import OUT_OF_MEMORY, log, partition_of, report_to
@@ -47,6 +48,7 @@ class RedisQueues:
 
     Attributes:
         full_realms: The realms whose queues accept no messages.
+        realm_bytes: How much the largest realms hold on each server, while memory is low.
         repaired_count: The number of queues that this process has repaired because Redis had lost one of their keys.
     """
 
@@ -55,6 +57,7 @@ class RedisQueues:
     ) -> None:
         self.partitions = [QueuePartition(client, names, number) for number in range(partitions)]
         self.full_realms: frozenset[str] = frozenset()
+        self.realm_bytes: dict[str, int] = {}
         self.repaired_count = 0
         self._client = client
         self._queues_max = math.ceil(options.queues_max / partitions)
@@ -186,7 +189,10 @@ class RedisQueues:
             report_to(done, Deferred.fromCoroutine(write_in_steps(partition, records)))
 
     async def _put(self, partition: QueuePartition, puts: list[QueuePut]) -> None:
-        rows = msgpack.encode([_put_row(put, put.realm in self.full_realms) for put in puts])
+        memory = partition.memory
+        rows = msgpack.encode(
+            [_put_row(put, put.realm in self.full_realms, self._queue_bytes_max(put, memory)) for put in puts]
+        )
         bodies = [msgpack.encode((put.at_ms, put.priority, put.ordering_key, put.frame)) for put in puts]
         try:
             results = await partition.write(scripts.PUT, self._queues_max, rows, *bodies)
@@ -202,8 +208,17 @@ class RedisQueues:
             elif status == scripts.REDIS_FULL:
                 self._client.mark_full()
                 put.error = Full(OUT_OF_MEMORY)
-            elif status != scripts.STORED:
+            elif status == scripts.STORED:
+                memory.charge(len(put.frame) + OVERHEAD_BYTES)
+            else:
                 put.error = _put_error(put, status)
+
+    def _queue_bytes_max(self, put: QueuePut, memory: ServerMemory) -> int:
+        """Return the size above which the queue of ``put`` has to leave the server's room to smaller ones."""
+        growth = len(put.frame) + OVERHEAD_BYTES - put.freed_bytes
+        if put.freed_bytes and memory.owner_bytes_max(growth, realm_bytes=0) >= 0:
+            return NO_LIMIT  # It records how a job has ended, which lets the job's queue shrink.
+        return memory.owner_bytes_max(growth, self.realm_bytes.get(put.realm, 0))
 
     async def _settle(self, partition: QueuePartition, settlements: list[QueueSettlement]) -> None:
         rows = msgpack.encode([_settlement_row(settlement) for settlement in settlements])
@@ -251,7 +266,7 @@ def _list_name(dead: bool) -> str:
     return "dead" if dead else "waiting"
 
 
-def _put_row(put: QueuePut, is_realm_full: bool) -> tuple[object, ...]:
+def _put_row(put: QueuePut, is_realm_full: bool, queue_bytes_max: int) -> tuple[object, ...]:
     key_until_ms = put.at_ms + RETRY_KEY_MS if put.key.startswith(OWN_KEY) else put.key_until_ms
     size = len(put.frame) + OVERHEAD_BYTES
     needs_room = size > put.freed_bytes
@@ -269,6 +284,7 @@ def _put_row(put: QueuePut, is_realm_full: bool) -> tuple[object, ...]:
         is_realm_full,
         needs_room,
         run,
+        queue_bytes_max,
     )
 
 
@@ -284,6 +300,8 @@ def _put_error(put: QueuePut, status: int) -> RelayError:
         return Full(f"the queue is full: its limit is {put.queue_bytes_max} bytes")
     if status == scripts.REALM_FULL:
         return Full(REALM_LIMIT_REACHED)
+    if status == scripts.NO_ROOM:
+        return Full(NO_ROOM)
     return Full(TOO_MANY_QUEUES)
 
 

@@ -8,7 +8,7 @@ Modules:
     sessions, last_errors          the other kinds of stored data
     row_cache, bulk_statements     cached metadata rows; multi-row SQL statements
     packing, recent_pages          many small publications in one row; the runs of them that were read last
-    retention, free_space          incremental deletion; the file size limit
+    retention, free_space          incremental deletion; the room in the file and on its disk
     file, schema, connection       opening and migrating the file
     checkpoint, errors             WAL checkpoints; classification of SQLite errors
     checksums, metadata            detect damage to messages, and to the values that have no checksum

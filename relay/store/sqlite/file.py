@@ -53,6 +53,9 @@ def end_process(error: BaseException) -> NoReturn:
 class StoreFile:
     """The database file at ``path``, locked against other processes between ``open`` and ``close``."""
 
+    can_shrink = False
+    """Whether a new file is created so that it can give free pages back to the file system."""
+
     def __init__(self, path: str, cache_bytes: int) -> None:
         self.path = path
         self._cache_bytes = cache_bytes
@@ -165,6 +168,9 @@ class StoreFile:
             raise self.to_config_error(error) from None
 
         try:
+            if self.can_shrink and not os.path.getsize(self.path):
+                connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+                connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
             prepare_schema(connection, self.path)
             connection.close()  # SQLite refuses to checkpoint on a connection that has just changed the schema
             connection = connect(self.path, self._cache_bytes)

@@ -100,7 +100,7 @@ class ChannelWriter:
             size = frame_bytes + OVERHEAD_BYTES * len(frames)
 
             # Most publications are far from any limit, and skip the detailed checks below.
-            is_short_of_space = free_space.bytes < size or (
+            is_short_of_space = free_space.bytes - size < free_space.margin or (
                 quota.realm_bytes_max and quota.refusal_for(append.realm, size)
             )
             if is_short_of_space and append.more:
@@ -272,7 +272,9 @@ class ChannelWriter:
         if channel is not None:
             return channel
 
-        refusal = self._free_space.refusal_for(size) or row_cache.quota.refusal_for(append.realm, size)
+        quota = row_cache.quota
+        refusal = self._free_space.refusal_for(size, 0, quota.realms.get(append.realm, 0))
+        refusal = refusal or quota.refusal_for(append.realm, size)
         if not refusal:
             channel = row_cache.get_channel(append.realm, append.channel, self._options.channels_max)
             if channel is not None:
@@ -289,7 +291,11 @@ class ChannelWriter:
         if append.retained:
             size = 2 * size - channel.retained_bytes  # once in the history, once as the last value
 
-        refusal = self._free_space.refusal_for(size)
+        if channel.is_at_limit(append.retention, len(append.frame)):
+            refusal = self._free_space.refusal_for(size)
+        else:
+            realm_bytes = self._row_cache.quota.realms.get(append.realm, 0)
+            refusal = self._free_space.refusal_for(size, channel.size, realm_bytes)
         if not refusal:
             refusal = self._row_cache.quota.refusal_for(append.realm, size)
             if refusal:

@@ -43,6 +43,10 @@ _REMOVE_EXPIRED: Final = BulkStatement(
 A row is deleted only if its expiry time matches too. This protects a newer value for the same channel that has arrived
 through the Raft log.
 """
+_SELECT_ONE: Final = (
+    "SELECT CAST(frame AS BLOB), at_ms, expires_ms, checksum FROM last_values"
+    " WHERE realm = (SELECT id FROM realms WHERE name = ?) AND channel = ?"
+)
 _SELECT_ALL: Final = (
     "SELECT r.name, l.channel, CAST(l.frame AS BLOB), l.at_ms, l.expires_ms, 0, '', l.checksum, 0, l.channel"
     " FROM last_values l JOIN realms r ON r.id = l.realm UNION ALL"
@@ -79,6 +83,22 @@ class SqliteLastValues:
         op.message_count = len(batch)
         self._store.submit(op)
 
+    def refusal(self, size: int) -> str:
+        """Return why the store has no room for a value of ``size`` bytes, or ""."""
+        if not self._store.is_open:
+            return ""
+        return self._store.writer.free_space.lack_of_room(size + OVERHEAD_BYTES, owner_bytes=0, realm_bytes=0)
+
+    def read_stored(
+        self, values: Sequence[LastValue], done: Callable[[Sequence[LastValue] | RelayError], None]
+    ) -> None:
+        """Call ``done`` with what is stored for the channel of each of ``values``. A missing value has no frame."""
+
+        def read(connection: sqlite3.Connection) -> list[LastValue]:
+            return [_read_one(connection, value.realm, value.channel) for value in values]
+
+        self._store.submit_read(ReadOp(lambda reader: reader.in_snapshot(read), done, lambda error: error))
+
 
 class ReplicaLastValues(SqliteLastValues):
     """The last values in a Raft replica."""
@@ -107,6 +127,13 @@ def read_all(connection: sqlite3.Connection, on_damage: OnDamage = raise_damage)
         else:
             on_damage(ChecksumMismatch(f"the last value of channel {value.channel!r}"))
     return values
+
+
+def _read_one(connection: sqlite3.Connection, realm: str, channel: str) -> LastValue:
+    for frame, at_ms, expires_ms, stored_checksum in connection.execute(_SELECT_ONE, (realm, channel)).fetchall():
+        if is_row_intact(stored_checksum, frame, (at_ms, expires_ms), channel):
+            return LastValue(realm, channel, frame, at_ms, expires_ms)
+    return LastValue(realm, channel, b"", 0)
 
 
 def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None:

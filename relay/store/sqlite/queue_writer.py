@@ -130,7 +130,8 @@ class QueueWriter:
                 continue
 
             queue_bytes = queue.waiting_bytes + queue.dead_bytes + size
-            if free_space.bytes < size or quota.realm_bytes_max or 0 < put.queue_bytes_max < queue_bytes:
+            is_short_of_space = free_space.bytes - size < free_space.margin
+            if is_short_of_space or quota.realm_bytes_max or 0 < put.queue_bytes_max < queue_bytes:
                 refusal = self._refusal_reason(put, size, queue_bytes)
                 if refusal:
                     put.error = Full(refusal)
@@ -270,7 +271,12 @@ class QueueWriter:
         growth = size - put.freed_bytes
         if growth <= 0:
             return self._free_space.disk_full_error  # The file's reserve holds it until the other message is deleted.
-        return self._free_space.refusal_for(growth) or self._row_cache.quota.refusal_for(put.realm, growth)
+        quota = self._row_cache.quota
+        if put.freed_bytes:  # It records how a job has ended, which lets the job's queue shrink.
+            refusal = self._free_space.refusal_for(growth)
+        else:
+            refusal = self._free_space.refusal_for(growth, queue_bytes - size, quota.realms.get(put.realm, 0))
+        return refusal or quota.refusal_for(put.realm, growth)
 
     def _has_expired(self, queue: QueueRow, number: int, by_ms: int) -> bool:
         key = queue.realm.number, queue.number, queue.generation, number

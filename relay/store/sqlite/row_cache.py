@@ -81,6 +81,10 @@ class ChannelRow:
         """The bytes charged to the quota."""
         return self.bytes + self.count * OVERHEAD_BYTES + self.retained_bytes
 
+    def is_at_limit(self, retention: Retention, frame_bytes: int) -> bool:
+        """Return whether another publication would displace an older one, instead of enlarging the channel."""
+        return 0 < retention.messages_max <= self.count or 0 < retention.bytes_max < self.bytes + frame_bytes
+
 
 class QueueRow:
     """A row of ``queue_count``. Its byte counts include the per-message overhead."""

@@ -25,6 +25,7 @@ from relay.config.store import Store
 from relay.errors import Full, RelayError, Unavailable
 from relay.interfaces import IPresence, IQueueStore, IRunHistory
 from relay.interfaces.capacity import Capacity
+from relay.interfaces.problems import Problem
 from relay.interfaces.records import (
     HistoryAppend,
     HistoryQuery,
@@ -34,6 +35,7 @@ from relay.interfaces.records import (
     QueueSettlement,
     QueueState,
 )
+from relay.interfaces.space import Owner
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.quota import history_channels_capacity, realm_capacities
@@ -41,6 +43,7 @@ from relay.store.sqlite.checkpoint import has_wal_reset_bug, wal_size
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
 from relay.store.sqlite.file import StoreFile, describe_damage, end_process
+from relay.store.sqlite.free_space import find_largest_owners, room_problems
 from relay.store.sqlite.last_values import SqliteLastValues
 from relay.store.sqlite.ops import AppendOp, CallOp, Op, PutOp, SettleOp
 from relay.store.sqlite.reader import ReadOp, SqliteReader
@@ -56,6 +59,8 @@ WAL_WARNING_FACTOR: Final = 16
 VERIFY_INTERVAL_MS: Final = 86_400_000
 """The interval at which the whole file is verified. That also happens after each start."""
 DAMAGE_LOGGED_MAX: Final = 100
+LARGEST_EVERY: Final = 10
+"""The number of ticks between two searches for the largest channels and queues, which read all their names."""
 
 log = Logger()
 
@@ -100,6 +105,8 @@ class SqliteStore:
         self.fatal_error: BaseException | None = None
         self.damage = ""
         """A message that names the file once damage has been found in it, otherwise ""."""
+        self.largest: list[Owner] = []
+        """The largest channels and queues. They are kept up to date only while a problem names them."""
 
         self._now_ms = now_ms
         self._age_clock = age_clock or AgeClock(now_ms, now_ms)
@@ -120,6 +127,7 @@ class SqliteStore:
         self._full_logged = False
         self._wal_warned = False
         self._full_count_at_last_tick = 0
+        self._ticks_while_low = 0
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -193,6 +201,11 @@ class SqliteStore:
         return stopped
 
     @property
+    def is_open(self) -> bool:
+        """Whether ``open`` has succeeded."""
+        return self._writer is not None
+
+    @property
     def writer(self) -> SqliteWriter:
         """The writer, for use in the writer thread."""
         assert self._writer is not None, "the store is not open"
@@ -205,7 +218,7 @@ class SqliteStore:
         return self._reader
 
     def statistics(self) -> dict[str, int]:
-        """Return statistics, or {} before ``open``. ``room_bytes`` is the space left under the file size limit."""
+        """Return statistics, or {} before ``open``. ``room_bytes`` is the space left for new messages."""
         writer = self._writer
         if writer is None:
             return {}
@@ -216,7 +229,7 @@ class SqliteStore:
             "refusals": counters.disk_full_errors,
             "full": int(bool(writer.disk_full_error)),
             "waiting_bytes": self.waiting_bytes,
-            "room_bytes": max(0, writer.free_space.bytes),
+            "room_bytes": writer.free_space.room_bytes,
             "log_bytes": wal_size(self.path),
         }
 
@@ -224,9 +237,22 @@ class SqliteStore:
         """Yield the limits that all realms share, unless the store is closed."""
         writer = self._writer
         if writer is not None:
-            yield writer.free_space.capacity()
             yield history_channels_capacity(writer.row_cache.channel_count, self.options.channels_max)
             yield from realm_capacities(writer.quota.realms, self.options.realm_bytes_max)
+
+    def find_largest(self, is_needed: bool) -> None:
+        """Refresh ``largest`` now and then. Call this at every tick."""
+        if not is_needed:
+            self._ticks_while_low = 0
+            self.largest = []
+            return
+
+        def found(owners: list[Owner]) -> None:
+            self.largest = owners
+
+        if self._ticks_while_low % LARGEST_EVERY == 0:
+            self.submit_read(ReadOp(lambda reader: reader.in_snapshot(find_largest_owners), found, lambda error: []))
+        self._ticks_while_low += 1
 
     def tick(self) -> None:
         """Schedule trimming and write last-seen times. Called every ``store.trim_interval_s``."""
@@ -444,6 +470,20 @@ class SqliteStore:
                 readers=self.wal_growth_cause,
             )
         self._wal_warned = is_oversized
+
+
+def space_problems(stores: Sequence[SqliteStore], reports_disk: bool = True) -> list[Problem]:
+    """Return the problems of some stores that are filling up their files, or the disk that they share."""
+    measurements = [store.writer.free_space.measurement for store in stores if store.is_open]
+    return list(room_problems(measurements, [owner for store in stores for owner in store.largest], reports_disk))
+
+
+def tick_together(stores: Sequence[SqliteStore]) -> None:
+    """Run the periodic work of the stores that share a disk."""
+    is_filling_up = bool(space_problems(stores))
+    for store in stores:
+        store.find_largest(is_needed=is_filling_up)
+        store.tick()
 
 
 @implementer(IRunHistory, IHistoryCatalog)

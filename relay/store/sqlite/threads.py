@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 READS_MAX: Final = 64
 """Maximum number of read results passed to the reactor in one call."""
+LOW_DISK_WAL_BYTES: Final = 1_048_576
+"""The size at which the writer checkpoints the WAL while the disk is nearly full, so that it fits in the reserve."""
 
 
 class SqliteThreads:
@@ -123,7 +125,10 @@ class SqliteThreads:
 
     def _checkpoint_if_due(self) -> None:
         writer = self._store.writer
-        if writer.logged_bytes >= self._wal_bytes:
+        if writer.free_space.is_disk_low and writer.logged_bytes >= LOW_DISK_WAL_BYTES:
+            writer.logged_bytes = 0
+            self._is_wal_oversized = True
+        elif writer.logged_bytes >= self._wal_bytes:
             self._bytes_since_checkpoint += writer.logged_bytes
             writer.logged_bytes = 0
             self._checkpoint_requested.set()

@@ -28,7 +28,7 @@ from relay.store.sqlite.bulk_statements import BulkStatement
 from relay.store.sqlite.checkpoint import WRITER_CHECKPOINT_FACTOR, Checkpointer
 from relay.store.sqlite.checksums import PAGE_BYTES, ChecksumBackfill
 from relay.store.sqlite.errors import StoreFailed, is_busy, is_full, may_have_reached_wal
-from relay.store.sqlite.free_space import FreeSpace
+from relay.store.sqlite.free_space import DISK_IS_FULL, FreeSpace
 from relay.store.sqlite.history_writer import ChannelWriter
 from relay.store.sqlite.idempotency import IdempotencyKeys
 from relay.store.sqlite.ops import AppendOp, Op, PutOp
@@ -91,7 +91,7 @@ class SqliteWriter:
         self.quota = StorageQuota(0, options.realm_bytes_max)
         self.row_cache = RowCache(connection, self.quota, random_bytes)
         self.keys = self.keys_class(connection, options.keys_max, age_clock)
-        self.free_space = self.free_space_class(connection, options.file_bytes_max)
+        self.free_space = self.free_space_class(connection, path, options.file_bytes_max)
         self.channels = ChannelWriter(connection, self.row_cache, self.keys, self.free_space, options, age_clock)
         self.queues = QueueWriter(connection, self.row_cache, self.keys, self.free_space, options)
         self.trimmer = Trimmer(connection, self.row_cache, self.channels, self.keys, options, age_clock)
@@ -102,6 +102,8 @@ class SqliteWriter:
         self.disk_full_error = ""
         """An error message while the disk is full, otherwise ""."""
         connection.execute(f"PRAGMA journal_size_limit = {options.wal_bytes * WRITER_CHECKPOINT_FACTOR}")
+        # Some builds of SQLite overwrite each freed page, so deleting would need as much space as the data had.
+        connection.execute("PRAGMA secure_delete = FAST")
 
     def run(self, ops: Sequence[Op]) -> None:
         """Execute ``ops`` and trim some old data, in one transaction.
@@ -135,8 +137,9 @@ class SqliteWriter:
         Return the error if the transaction fails for any reason other than the full disk.
         """
         self.counters.disk_full_errors += 1
-        self.disk_full_error = "the store is full: its disk has no free space"
+        self.disk_full_error = DISK_IS_FULL
         self.trimmer.cancel_tasks()
+        self.checkpoint()  # The next transaction then reuses the space of the WAL.
         if not ops:
             return None
 
@@ -177,6 +180,7 @@ class SqliteWriter:
         ``relay.store.sqlite.rollback_markers`` uses to detect that the file was replaced by an older copy.
         """
         self.trimmer.tick()
+        self.free_space.measure()  # Other programs use the disk too.
         if self.evicts_unused_rows:
             self.row_cache.tick()
         if self.free_space.bytes > PAGE_BYTES and not self.free_space.disk_full_error and self._backfill.step():
@@ -191,6 +195,7 @@ class SqliteWriter:
         """Run one transaction. Return None if it committed, or the error that rolled it back."""
         connection = self._connection
         changes_before = connection.total_changes
+        removed_before = self.trimmer.removed
         try:
             connection.execute("BEGIN IMMEDIATE")
             self.free_space.begin_transaction(refusal)
@@ -221,6 +226,9 @@ class SqliteWriter:
         self.counters.commits += 1
         if has_changes:
             self.logged_bytes += (rows + 1) * WAL_BYTES_PER_ROW
+        if not ops or self.free_space.is_disk_low:
+            # Rows that were stored together share pages, so this would cause needless checkpoints under load.
+            self.logged_bytes += (self.trimmer.removed - removed_before) * WAL_BYTES_PER_ROW
         for op in ops:
             self.counters.messages += op.message_count
             self.logged_bytes += op.size

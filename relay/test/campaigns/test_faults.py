@@ -8,6 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.test.campaigns.faults.campaign import Campaign
 from relay.test.campaigns.faults.command import create_parser
 from relay.test.campaigns.faults.deployment import SingleNode, Workers
+from relay.test.support.requirements import require
 
 
 class SampleTests(SynchronousTestCase):
@@ -40,6 +41,14 @@ class SampleTests(SynchronousTestCase):
         self.assertGreater(figures["holders"]["task_holders"], 1)
         for kind in ("publications", "puts", "in_memory", "reads"):
             self.assertGreater(figures["messages"][kind], 0)
+
+    def test_flood_of_a_small_volume_stops_nobody_else_and_can_be_purged(self):
+        require("mount")
+        self.run_campaign("single", "--how=flood-disks")
+
+    def test_flood_of_a_clusters_small_volumes_stops_nobody_else_and_can_be_purged(self):
+        require("mount")
+        self.run_campaign("cluster", "--how=flood-disks", "--rate=20")
 
     def test_deployment_repeats_no_job(self):
         counts = self.run_campaign("workers", "--how=roll-term")["rollouts"]

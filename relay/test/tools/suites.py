@@ -150,6 +150,7 @@ WEEKLY_PARTS = frozenset(
         *(f"test_data_formats.Format{number}RedisStoreTests" for number in range(4, 9)),
         # Samples of campaigns:
         "test_ageing.SampleTests",
+        "test_faults.SampleTests.test_flood_of_a_clusters_small_volumes_stops_nobody_else_and_can_be_purged",
         "test_nat_matrix.SpecialNetworkTests",
         # Further variants of a sweep:
         "test_entry_points.PlainFunctionTests",

@@ -11,7 +11,8 @@ Snapshot chunks have the lowest priority on the connection, so heartbeats and en
 is reported to the Raft core, which retries after the member's next heartbeat response.
 
 If a state machine keeps its state in a file, each transfer makes a temporary copy of that file. To limit the disk space
-that these copies use, a large file is copied only when no other transfer is in progress.
+that these copies use, a large file is copied only when no other transfer is in progress. No file is copied unless
+the disk has room for it.
 
 By default, chunks have 128 KiB, four of them may be unacknowledged, and a node sends four and receives four snapshots
 at a time. A failed transfer restarts from the beginning. The receiver renames a file's copy over its own file.
@@ -116,7 +117,9 @@ class SnapshotSender:
             return True
         if replica.file_machine.needed_index or replica.applier.index < index:
             return False
-        return not host.sending or replica.file_machine.size_bytes <= host.options.snapshot_log_bytes
+        if host.sending and replica.file_machine.size_bytes > host.options.snapshot_log_bytes:
+            return False
+        return replica.file_machine.admit_copy()
 
     def _send_next_chunk(self, transfer: _OutgoingTransfer) -> None:
         """Read and send the next chunk, unless too many chunks are unacknowledged."""

@@ -1,4 +1,5 @@
-local STORED, DUPLICATE, CONFLICT, REALM_FULL, FAILED, SKIPPED = 0, 1, 2, 3, 4, 5
+local STORED, DUPLICATE, CONFLICT, REALM_FULL, FAILED, SKIPPED, NO_ROOM = 0, 1, 2, 3, 4, 5, 6
+local OVERHEAD_BYTES = 128
 local batch, prefix, idle, new_epoch = cmsgpack.unpack(ARGV[1]), ARGV[2], tonumber(ARGV[4]), ARGV[6]
 -- Redis checks maxmemory only at a script's first write, and only if that command can use memory.
 redis.call('HINCRBY', prefix .. batch[1][1] .. '\0' .. batch[1][2], 'l', '0')
@@ -50,8 +51,8 @@ local function save(state)
 end
 
 local has_previous_failed = false
-local function append(realm, channel, first, last, now, expires, cm, bm, am, slot, is_realm_full, retained,
-    follows, key, key_until, digest)
+local function append(realm, channel, first, last, now, expires, cm, bm, am, slot, is_realm_full, size_max,
+    retained, follows, key, key_until, digest)
   if follows and has_previous_failed then return 0, '', SKIPPED end
   local name = prefix .. realm .. '\0' .. channel
   local state = states[name] or open(name, now, slot)
@@ -66,8 +67,10 @@ local function append(realm, channel, first, last, now, expires, cm, bm, am, slo
     end
   end
   -- A channel at its own limit makes room for each publication.
-  if is_realm_full and not is_over_limit({cm = cm, bm = bm}, state.count + 1, state.b + #ARGV[first]) then
-    return 0, epoch, REALM_FULL
+  local has_no_room = state.b + state.count * OVERHEAD_BYTES > size_max
+  if (is_realm_full or has_no_room)
+      and not is_over_limit({cm = cm, bm = bm}, state.count + 1, state.b + #ARGV[first]) then
+    return 0, epoch, is_realm_full and REALM_FULL or NO_ROOM
   end
 
   if cm ~= state.cm or bm ~= state.bm or am ~= state.am then set_limits(state, now, cm, bm, am) end

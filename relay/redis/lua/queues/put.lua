@@ -9,7 +9,8 @@ local function find_run(name, key, due, now, expiring_key, horizon)
   return number
 end
 
-local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max, is_realm_full, needs_room, run)
+local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max, is_realm_full, needs_room,
+    run, size_max)
   if run then
     key_until = FOREVER
     local number = find_run(name, key, digest, now, unpack(run))
@@ -24,7 +25,9 @@ local function put(body, name, size, now, due, expires, key, key_until, digest, 
 
   if is_full and needs_room then return REDIS_FULL, 0 end
   if is_realm_full and needs_room then return REALM_FULL, 0 end
-  local queue = find_queue(name) or create_queue(name, queues_max)
+  local queue = find_queue(name)
+  if needs_room and (queue and queue.waiting + queue.dead or 0) > size_max then return NO_ROOM, 0 end
+  queue = queue or create_queue(name, queues_max)
   if not queue then return TOO_MANY_QUEUES, 0 end
   if bytes_max > 0 and queue.waiting + queue.dead + size > bytes_max then return QUEUE_FULL, 0 end
 

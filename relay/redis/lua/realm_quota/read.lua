@@ -1,1 +1,1 @@
-return redis.call('HGET', state, 'full')
+return redis.call('HMGET', state, 'full', 'largest')

@@ -40,6 +40,9 @@ from twisted.logger import Logger
 from relay.config.store import Store
 from relay.errors import ConfigError, Unavailable
 from relay.interfaces.capacity import Capacity
+from relay.interfaces.records import HistoryAppend
+from relay.interfaces.slot_commands import ReportRoom
+from relay.interfaces.space import Room
 from relay.store.age_clock import AgeClock
 from relay.store.quota import realm_capacities
 from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
@@ -75,6 +78,8 @@ IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
 BUFFERED_BYTES_MAX: Final = 1 << 20
 """Buffered entries are written once their total size reaches this value, or else at the next ``tick``."""
+COPY_REPORT_TICKS: Final = 5
+"""For how many ticks a refused copy is reported. Raft asks again much sooner."""
 _UNLIMITED: Final = 1 << 60
 
 log = Logger()
@@ -105,6 +110,8 @@ def _move_database(source: str, target: str) -> None:
 
 class ReplicaFile(StoreFile):
     """A replica's database file, which may safely be rolled back or lost."""
+
+    can_shrink = True
 
     def set_aside(self, new_suffix: str) -> None:
         """Rename the closed file, so that ``open`` creates an empty one."""
@@ -174,6 +181,7 @@ class SqliteReplica(SqliteStore):
         digest: The log index of the latest audit, and the hash of the replica's contents at that index. An audit is a
             log entry at which all replicas compute this hash, in order to compare their contents.
         diverged: Whether ``damage`` is set because the file disagrees with the other replicas.
+        majority_room: What ``refusal`` applies besides this node's own room, if a majority's disks are low.
     """
 
     _file: ReplicaFile
@@ -199,6 +207,8 @@ class SqliteReplica(SqliteStore):
         self._full_logged = False
         self.digest: tuple[int, bytes] | None = None
         self.diverged = False
+        self.majority_room: ReportRoom | None = None
+        self._copy_report_ticks = 0
         self._restores_in_flight = 0  # submitted, and not completed yet
 
         self._call_soon = call_soon
@@ -278,19 +288,49 @@ class SqliteReplica(SqliteStore):
         """Whether the file is damaged, and no replacement has arrived yet."""
         return bool(self.damage) and not self._restores_in_flight
 
-    def refusal(self, realm: str, size: int) -> str:
+    @property
+    def is_disk_low(self) -> bool:
+        """Whether the disk is so full that the other nodes should know."""
+        return self.writer.free_space.is_disk_low
+
+    def report_room(self, node: int) -> ReportRoom:
+        """Describe the room on the disk of this node, whose number is ``node``."""
+        measurement = self.writer.free_space.measurement
+        disk = measurement.disk
+        return ReportRoom(node, max(0, measurement.used_bytes + disk.bytes), disk.burst_bytes)
+
+    def admit_copy(self) -> bool:
+        """Return whether the disk has room for a copy that another node needs. If not, ``withholds_copy`` is set."""
+        has_room = self.writer.free_space.has_room_for_copy
+        self._copy_report_ticks = 0 if has_room else COPY_REPORT_TICKS
+        return has_room
+
+    @property
+    def withholds_copy(self) -> bool:
+        """Whether another node is waiting for a copy, for which the disk has no room."""
+        return self._copy_report_ticks > 0
+
+    def refusal(self, realm: str, size: int, owner_bytes: int | None = None) -> str:
         """Check whether ``realm`` has space for ``size`` more bytes, before a write is proposed to Raft.
 
         Return an error message if it does not, otherwise "".
+
+        Args:
+            owner_bytes: The size of the channel or queue that would grow, or None if the write enlarges neither.
         """
         writer = self.writer
         limits = self._limits
         if writer.disk_full_error or not size:  # a command that adds nothing may free space
             return writer.disk_full_error
-        if writer.free_space.bytes < size:
-            return f"the store is full: it is at its limit of {limits.file_bytes_max} bytes (store.file_bytes_max)"
 
         used = writer.quota.realms.get(realm, 0)
+        sizes = size, owner_bytes or 0, 0 if owner_bytes is None else used
+        refusal = writer.free_space.lack_of_room(*sizes)
+        majority = self.majority_room
+        if majority is not None and not refusal:
+            refusal = writer.free_space.lack_of_room_on(Room(majority.file_bytes_max, majority.burst_bytes), *sizes)
+        if refusal:
+            return refusal
         if limits.realm_bytes_max and used + size > limits.realm_bytes_max:
             return f"the realm's limit is reached: {used} of {limits.realm_bytes_max} bytes (store.realm_bytes_max)"
         return ""
@@ -300,6 +340,14 @@ class SqliteReplica(SqliteStore):
         yield from super().capacities()
         if self._writer is not None:
             yield from realm_capacities(self._writer.quota.realms, self._limits.realm_bytes_max)
+
+    def growing_channel_bytes(self, append: HistoryAppend) -> int | None:
+        """Return the size of a publication's channel, 0 if its row is not cached, or None if it would not grow."""
+        realm_row = self.writer.row_cache.realms.get(append.realm)
+        row = None if realm_row is None else realm_row.channels.get(append.channel)
+        if row is None:
+            return 0
+        return None if row.is_at_limit(append.retention, len(append.frame)) else row.size
 
     def queue_bytes(self, realm: str, queue: str) -> int:
         """Return the size of a recently used queue, or 0 if its row is not cached."""
@@ -333,6 +381,7 @@ class SqliteReplica(SqliteStore):
         self._full_logged = bool(full)
         if full:
             self._release_reads()
+        self._copy_report_ticks = max(0, self._copy_report_ticks - 1)
         super().tick()
 
     def apply(self, index: int, data: bytes, done: Callable[[EntryOp], object]) -> None:
@@ -500,7 +549,9 @@ class SqliteReplica(SqliteStore):
     # --- the threads' side ----------------------------------------------------------------------------------------
 
     def has_work(self) -> bool:
-        return bool(self.pending_writes) if self.damage else super().has_work()
+        if self.damage:
+            return bool(self.pending_writes)
+        return super().has_work() or (self._stopped is None and self.writer.free_space.should_shrink)
 
     def run_writes(self, ops: Sequence[Op]) -> None:
         with self._write_lock:

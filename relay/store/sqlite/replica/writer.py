@@ -17,6 +17,7 @@ beyond the retention limits.
 from __future__ import annotations
 
 import sqlite3
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
@@ -77,6 +78,10 @@ PAGES_MAX: Final = 4_294_967_294
 A replica does not restrict its file any further, because the configured file size limit is checked before a command is
 proposed.
 """
+SHRINK_PAGES: Final = 512
+"""The number of free pages that one transaction gives back to the file system."""
+SHRINK_DIVISOR: Final = 16
+"""A file keeps free pages up to this part of its data, because new messages will soon reuse them."""
 
 POSITION_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
@@ -144,15 +149,41 @@ class LogAgeClock(AgeClock):
 class UnlimitedSpace(FreeSpace):
     """A ``FreeSpace`` that never rejects a write, because a committed entry must be applied.
 
-    Instead, a node checks the estimated free space (``bytes``) before it proposes a command.
+    Instead, a node calls ``lack_of_room`` before it proposes a command.
     """
 
-    def __init__(self, connection: sqlite3.Connection, file_bytes_max: int) -> None:
-        super().__init__(connection, file_bytes_max)
+    def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:
+        super().__init__(connection, path, file_bytes_max)
         connection.execute(f"PRAGMA max_page_count = {PAGES_MAX}")
+        # Stored by relay 1.1: files that cannot shrink.
+        self._can_shrink = bool(connection.execute("PRAGMA auto_vacuum").fetchone()[0])
 
-    def refusal_for(self, size: int) -> str:
+    def measure(self) -> None:
+        super().measure()
+        self.margin = -sys.maxsize  # A command must take the same path on every replica, whatever its disk holds.
+
+    def refusal_for(self, size: int, owner_bytes: int = 0, realm_bytes: int = 0) -> str:
         return ""
+
+    @property
+    def has_room_for_copy(self) -> bool:
+        """Whether the disk can take a copy of the file, without anybody being refused meanwhile."""
+        used, reusable, _, disk, *_ = self.measurement
+        outside_file = disk.after(reusable)
+        return outside_file.after(used + reusable).bytes >= disk.margin_for(used)
+
+    @property
+    def should_shrink(self) -> bool:
+        """Whether the file has free pages that the other groups, the Raft log or a copy may need."""
+        used, reusable, *_ = self.measurement
+        has_many = reusable > max(SHRINK_PAGES * self._page_bytes, used // SHRINK_DIVISOR)
+        return self._can_shrink and has_many and (self.is_disk_low or not self.has_room_for_copy)
+
+    def shrink(self) -> int:
+        """Give some free pages back in the current transaction, and return their size."""
+        self._connection.execute(f"PRAGMA incremental_vacuum({SHRINK_PAGES})").fetchall()
+        self.measure()
+        return SHRINK_PAGES * self._page_bytes
 
 
 class EntryOp(Op):
@@ -232,6 +263,7 @@ class ReplicaWriter(SqliteWriter):
     keys_class = ReplicaIdempotencyKeys
     free_space_class = UnlimitedSpace
     keys: ReplicaIdempotencyKeys
+    free_space: UnlimitedSpace
 
     def __init__(
         self,
@@ -388,6 +420,7 @@ class ReplicaWriter(SqliteWriter):
             if is_full(error, self._path):
                 self.counters.disk_full_errors += 1
                 self.disk_full_error = "the store's disk is full: this node applies no new entries until space is freed"
+                self.checkpoint()  # The next attempt then reuses the space of the WAL.
             elif not is_busy(error):
                 raise StoreFailed(f"{self._path}: {error}") from error
 
@@ -407,7 +440,11 @@ class ReplicaWriter(SqliteWriter):
         return blake2b(b"%b.%x" % (self._epoch_seed, self._channels_created), digest_size=size).digest()
 
     def _before_commit(self) -> None:
-        if self.applied != self._saved_index:
+        shrinks = self.free_space.should_shrink and not self.disk_full_error
+        if shrinks:
+            self.logged_bytes += self.free_space.shrink()
+        # Shrinking changes no row, and the checkpointer learns only of the transactions that do.
+        if shrinks or self.applied != self._saved_index:
             incarnations = _encode_incarnations(list(self._incarnations.items()))
             self._connection.execute(
                 _WRITE_POSITION,

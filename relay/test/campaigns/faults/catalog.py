@@ -12,6 +12,7 @@ import attrs
 from relay.test.campaigns.faults import (
     data_faults,
     disk_faults,
+    flooded_disks,
     full_store,
     holder_faults,
     leader_faults,
@@ -193,6 +194,7 @@ _FAULTS: Final = (
     *(Fault(f"lost-write-{kind}", partial(data_faults.lost_write, names=TARGETS[kind]), "raft") for kind in TARGETS),
     Fault("lost-writes", data_faults.lost_writes, "raft"),
     *_of_both("full", disk_faults.fill_disk, "disk", "mount"),
+    Fault("flood-disks", flooded_disks.flood_and_purge, "disk", "mount"),
     Fault("full-log", log_faults.keep_filling_log, "small log", prepare=log_faults.overfill_log),
     Fault("full-store", full_store.fill_store, "node", "limits"),
     Fault("full-redis", redis_faults.fill_memory, "redis store"),
@@ -237,6 +239,7 @@ COMMON_FAULTS: Final = (
     "clock-ahead",
     "clock-step",
     "full-leader",
+    "flood-disks",
     "full-log",
     "full-store",
     "full-redis",

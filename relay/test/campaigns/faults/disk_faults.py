@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import shutil
 import subprocess
+from collections.abc import AsyncIterator
 from http import HTTPStatus
 from typing import Final
 
@@ -110,6 +111,27 @@ async def _fill_and_free(scene: Scene, node: FaultNode, role: str) -> None:
         node.start()
     await scene.deployment.leader()
     await _command("mount", "-o", f"remount,size={usage.total}", str(node.data))
+
+
+@contextlib.asynccontextmanager
+async def small_disks(scene: Scene, free_bytes: int) -> AsyncIterator[None]:
+    """Give every node a volume of its own with ``free_bytes`` left, during an ``async with`` block."""
+    nodes = list(scene.deployment.nodes.values())
+    moved = [node for node in nodes if not node.data.is_mount()]
+    for node in moved:
+        await _to_small_disk(scene, node)
+        await scene.deployment.healthy()
+    usages = {node: shutil.disk_usage(node.data) for node in nodes}
+    for node, usage in usages.items():
+        await _command("mount", "-o", f"remount,size={usage.used + free_bytes}", str(node.data))
+
+    yield
+
+    for node, usage in usages.items():
+        await _command("mount", "-o", f"remount,size={usage.total + free_bytes}", str(node.data))
+    for node in moved:
+        await _from_small_disk(scene, node)
+        await scene.deployment.healthy()
 
 
 async def _bulk_until_full(scene: Scene, node: FaultNode) -> bool:

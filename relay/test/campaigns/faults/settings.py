@@ -31,6 +31,7 @@ RULES: Final = {
             for prefix in ("kept", "still", "devices", "fresh", "meters", "status")
         ),
         {"pattern": "stream.*", "history": {"kind": "durable", **UNLIMITED}},
+        {"pattern": "flood.*", "history": {"kind": "durable", **UNLIMITED}},
         {"pattern": "ballast.*", "history": {"kind": "durable", "messages_max": 1}},
         *({"pattern": f"{prefix}.*", "history": {"kind": "memory", **_KEPT}} for prefix in ("recent", "latest")),
         {"pattern": "all.*.memory", "history": {"kind": "memory", **_KEPT}},

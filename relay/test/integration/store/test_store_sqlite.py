@@ -122,8 +122,10 @@ class FullTests(FileCase):
             numbers += [record.number for record in batch if record.error is None]
         self.assertEqual(numbers, list(range(1, len(numbers) + 1)))
         self.assertIsInstance(refused[0].error, Full)
-        self.assertTrue(0.9 < store.writer.free_space.used_bytes / 1_048_576 < 1.1, store.writer.free_space.used_bytes)
-        publication = self.publication(bytes(5000))
+        store.writer.free_space.measure()
+        used_bytes = store.writer.free_space.measurement.used_bytes
+        self.assertTrue(0.9 < used_bytes / 1_048_576 < 1.1, used_bytes)
+        publication = self.publication(bytes(100_000))
         await self.ask(store, store.history.append, [publication])
         self.assertIsInstance(publication.error, Full)
         settled = [QueueSettlement("r", "q", number, ACKED) for number in numbers[:50]]

@@ -127,7 +127,7 @@ USER_HOLDINGS = (
     UserHolding(inboxes, "UserBudget.names_per_hour_max", "queue_limits.queues_max"),
     UserHolding(last_values, "", "last_values.values_max"),
     UserHolding(histories, "", "store.channels_max"),
-    UserHolding(stored_bytes, "UserBudget.bytes_per_hour_max", "the store is full"),
+    UserHolding(stored_bytes, "UserBudget.bytes_per_hour_max", ""),
 )
 
 

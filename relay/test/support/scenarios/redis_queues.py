@@ -1,5 +1,7 @@
 """Tests for the queue store on real Redis and Valkey servers: the store contract, fencing and lost writes."""
 
+import itertools
+import os
 from types import SimpleNamespace
 
 from twisted.internet import reactor
@@ -9,7 +11,9 @@ from relay.core.queues.window import OVERHEAD_BYTES
 from relay.errors import Full, NotFound, Unavailable
 from relay.interfaces.last_runs import LAST_RUN_KEY
 from relay.interfaces.records import ACKED, HistoryAppend, Retention
+from relay.redis.history import RedisHistory
 from relay.redis.history_catalog import RedisHistoryCatalog
+from relay.redis.memory import NO_ROOM
 from relay.redis.state.queue_partition import FENCED
 from relay.redis.state.queues import RedisQueues
 from relay.redis.state.realm_quota import RealmQuota
@@ -107,6 +111,62 @@ class RedisQueueScenarios(QueueContract):
         await self.put(self.store(), self.message())
         self.redis.call("CONFIG", "SET", "maxmemory", 1)
         await self.assert_accepts_only_smaller_replacement(self.store())
+
+    def read_memory(self):
+        self.client.entry.memory.observe(self.redis.info("INFO", "memory"))
+
+    async def flood(self, write):
+        """Leave Redis a few megabytes, and write until relay refuses. Return the store and its ``RealmQuota``."""
+        used = int(self.redis.info("INFO", "memory")["used_memory"])
+        self.redis.call("CONFIG", "SET", "maxmemory", used + (8 << 20))
+        self.read_memory()
+        store = self.store()
+        store.history = RedisHistory(self.client, "test", 1_000_000, lambda: self.now_ms, os.urandom)
+        for number in itertools.count():
+            error = await write(store, number)
+            if error is not None:
+                break
+            self.read_memory()
+        self.assertEqual(str(error), NO_ROOM)
+
+        catalog = RedisHistoryCatalog(self.client, "test", store.history, channels_max=1000, clock=reactor)
+        roster = Roster(self.client, "test", "holder", 1, reactor)
+        return store, RealmQuota(self.client, "test", roster, catalog, store.history, store.queues, 0, reactor)
+
+    async def publish_large(self, store, channel, realm="r"):
+        append = HistoryAppend(realm, channel, bytes(30_000), self.now_ms, Retention())
+        await self.ask(store, store.history.append, [append])
+        return append.error
+
+    async def enqueue_large(self, store, queue, **fields):
+        (put,) = await self.ask(store, store.queues.put, [self.message(bytes(30_000), queue, **fields)])
+        return put.error
+
+    async def test_flooded_channel_is_named_and_leaves_room_for_others(self):
+        store, quota = await self.flood(lambda store, _: self.publish_large(store, "flood"))
+        self.assertIsNone(await self.publish_large(store, "chat"))
+        self.assertIsNone(await self.enqueue_large(store, "jobs"))
+        await quota.measure_realms()
+        await quota.read_full_realms()
+        self.assertEqual(quota.largest[0][1:], ("channel", "r", "flood"))
+
+    async def test_flooded_queue_leaves_room_for_others_and_for_the_end_of_a_job(self):
+        store, _ = await self.flood(lambda store, _: self.enqueue_large(store, "flood"))
+        self.assertIsNone(await self.enqueue_large(store, "jobs"))
+        self.assertIsNone(await self.enqueue_large(store, "flood", freed_bytes=100))
+
+    async def test_largest_realm_is_refused_first_once_it_is_measured(self):
+        store, quota = await self.flood(lambda store, number: self.publish_large(store, f"small.{number}"))
+        await quota.measure_realms()
+        await quota.read_full_realms()
+        for number in itertools.count():
+            await self.ask(store, store.history.purge, "r", f"small.{number}")
+            self.read_memory()
+            if await self.publish_large(store, "chat", realm="other") is None:
+                break
+        await self.ask(store, store.history.purge, "other", "chat")
+        self.read_memory()
+        self.assertIsInstance(await self.publish_large(store, "chat"), Full)
 
     async def test_acknowledgement_frees_full_realm(self):
         store, measure = await self.fill_realm()

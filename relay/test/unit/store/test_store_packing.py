@@ -161,10 +161,12 @@ class PackingTests(SynchronousTestCase):
     def test_packed_rows_fill_their_pages(self):
         for count, size in ((10, 140), (10, 210), (10, 260), (3, 700), (10, 340), (10, 620)):
             store = self.open()
-            empty = store.writer.free_space.used_bytes
+            free_space = store.writer.free_space
+            empty = free_space.measurement.used_bytes
             runs = [self.run_of([bytes(size)] * count, expires_ms=self.now_ms + 1 + number) for number in range(100)]
             self.append(store, *runs)
-            self.assertLess(store.writer.free_space.used_bytes - empty, 1.45 * 100 * count * size, (count, size))
+            free_space.measure()
+            self.assertLess(free_space.measurement.used_bytes - empty, 1.45 * 100 * count * size, (count, size))
 
     def test_trimming_keeps_pace_with_large_commits(self):
         store = self.open(trim_rows=10)
