@@ -156,7 +156,11 @@ def deep_retained(trial: Trial, size: int, per_round: int = 200) -> Iterator[Non
 
 def channels(trial: Trial, size: int, per_round: int = 1000) -> Iterator[None]:
     """Publish to a random one of the channels, which have a durable history."""
-    client = trial.connect(trial.start_node(channels=[{"pattern": "room.*", "history": {"kind": "durable"}}]))
+    client = trial.connect(
+        trial.start_node(
+            channels=[{"pattern": "room.*", "history": {"kind": "durable", "messages_max": 1000, "age_s_max": "1d"}}]
+        )
+    )
     client.request_all(_publication(f"room.{room}") for room in range(size))
 
     while True:

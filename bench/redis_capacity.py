@@ -23,7 +23,7 @@ from relay.test.support.settings import ALL_PERMISSIONS
 SETTINGS = {
     "store": {"kind": "redis"},
     "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}]},
-    "channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}],
+    "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 1000}}],
 }
 IN_FLIGHT = 50
 BODY = "x" * 100

@@ -9,7 +9,7 @@ from overload_cases.case import STALL_MS_MAX, Case, Figure, poll
 from overload_cases.clients import Crowd
 from overload_cases.servers import TIMEOUT_S, Server, Testbed
 
-DURABLE_ROOMS = [{"pattern": "room.kept.*", "history": {"kind": "durable"}}]
+DURABLE_ROOMS = [{"pattern": "room.kept.*", "history": {"kind": "durable", "messages_max": 1000}}]
 
 
 def large_room(testbed: Testbed, count: int = 3000, departure: str = "leave") -> Iterator[Figure]:

@@ -36,7 +36,7 @@ api:
       session_listeners: [stream]       # where the relay command may use it as --token
 
 channels:
-  - {pattern: "room.*", history: {kind: durable, messages_max: 1000, age_s_max: 1d}}
+  - {pattern: "room.*", history: {kind: durable, messages_max: 1000, bytes_max: 8MiB, age_s_max: 1d}}
 
 user_budget:                            # so that one user cannot block the others; API keys and plugins have no budget
   bytes_per_hour_max: 4MiB              # stored in histories, inboxes, queues and retained messages

@@ -82,7 +82,7 @@ relay = RelayService.from_settings(
         "listeners": [{"name": "clients", "address": f"tcp:{CLIENT_PORT}:interface=127.0.0.1"}],
         "auth": {"anonymous": {"enabled": False}},
         # Staff who were away can read the orders of the last 30 days, up to 8 MiB of them.
-        "channels": [{"pattern": "orders", "history": {"kind": "durable", "messages_max": 0, "age_s_max": "30d"}}],
+        "channels": [{"pattern": "orders", "history": {"kind": "durable", "age_s_max": "30d"}}],
     }
 )
 relay.add_plugin(PortalAuthenticator(portal))

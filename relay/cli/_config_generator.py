@@ -81,12 +81,11 @@ channels:
 
 _CHANNELS_OF_A_CLUSTER: Final = """\
 channels:                           # in a cluster, a history without {kind: durable} can be lost with one node
-  - {pattern: lobby, history: {kind: durable}}    # keep recent messages for later subscribers
-  # By default, it keeps one day, 1,000 messages and 8 MiB. To keep all, set age_s_max, messages_max and bytes_max to 0.
+  - {pattern: lobby, history: {kind: durable, messages_max: 1000, bytes_max: 8MiB, age_s_max: 1d}}
 """
 
 _CHAT_CHANNEL: Final = """\
-  - {pattern: chat, history: {}}    # {kind: durable} survives restarts; both default to one day and 1,000 messages
+  - {pattern: chat, history: {}}    # a day's last 1,000 messages; {kind: durable} survives restarts, and keeps all
 """
 
 _PLUGIN: Final = """\

@@ -51,7 +51,7 @@ The ``durable`` workload is also measured in this process if no ``--url`` is giv
 ECHO_ADVICE = 'the node needs "relay.bench.echo_server:plugin" in handlers.plugins (the workload rpc needs no plugin)'
 DURABLE_NOTE = (
     "relay: these publications are stored only if the node has a rule such as "
-    '{pattern: "durable.**", history: {kind: durable}} under channels'
+    '{pattern: "durable.**", history: {kind: durable, messages_max: 10000}} under channels'
 )
 WORKLOADS = """\b
 echo             calls to a handler in the node

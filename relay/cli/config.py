@@ -62,7 +62,7 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
     problems, notes = examine(
         file, os.environ, connect, checks_models=True, for_reload=for_reload, embedded_plugins=embedded_plugins
     )
-    info = [] if problems or for_reload else _collect_information(file)
+    info = [] if problems or for_reload else list(retired_notes(config_load.written_settings(file, os.environ)))
     if as_json:
         report: dict[str, object] = {"valid": not problems, "problems": problems}
         if notes:
@@ -80,13 +80,6 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
         if not problems:
             echo(f"{file}: valid")
     return 2 if problems else 0
-
-
-def _collect_information(file: str) -> list[str]:
-    from relay.node.checks.history_limits import default_limit_notes
-
-    written = config_load.written_settings(file, os.environ)
-    return [*default_limit_notes(config_load.read(file, os.environ), written), *retired_notes(written)]
 
 
 @config.command()

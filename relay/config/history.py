@@ -1,15 +1,20 @@
 """Settings for channel history: how long publications are stored, and limits on replaying them to clients."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType, structs
 
 from relay.config._markers import ADVANCED
 from relay.config.types import Count, Positive, Seconds, Section
 
+_MEMORY_LIMITS: Final = {"messages_max": 1000, "bytes_max": 8_388_608, "age_s_max": 86_400.0}
+
 
 class ChannelHistory(Section, frozen=True, kw_only=True):
-    """Retention of a channel's publications. When any limit is exceeded, the oldest publications are deleted."""
+    """Retention of a channel's publications. When any limit is exceeded, the oldest publications are deleted.
+
+    A `durable` or `redis` history has only the limits that its rule names.
+    """
 
     kind: Annotated[
         Literal["memory", "durable", "redis"],
@@ -19,14 +24,27 @@ class ChannelHistory(Section, frozen=True, kw_only=True):
             "of the `redis` section, and shared by all nodes that use it"
         ),
     ] = "memory"
-    messages_max: Annotated[Count, Meta(description="publications kept per channel; 0: no limit")] = 1000
-    bytes_max: Annotated[Count, Meta(description="bytes kept per channel; 0: no limit")] = 8_388_608
-    age_s_max: Annotated[Seconds, Meta(description="maximum age of a publication; 0: no limit")] = 86_400.0
+    messages_max: Annotated[
+        Count | UnsetType,
+        Meta(description="publications kept per channel; 0: no limit; for `memory`, 1,000 by default"),
+    ] = UNSET
+    bytes_max: Annotated[
+        Count | UnsetType, Meta(description="bytes kept per channel; 0: no limit; for `memory`, 8 MiB by default")
+    ] = UNSET
+    age_s_max: Annotated[
+        Seconds | UnsetType,
+        Meta(description="maximum age of a publication; 0: no limit; for `memory`, one day by default"),
+    ] = UNSET
     ttl_s: Annotated[Seconds, Meta(description="lifetime of a publication without `ttl_ms`; 0: unlimited")] = 0.0
     retained: Annotated[
         bool,
         Meta(description="treat every publication as the channel's last value, as if it had the flag `retained`"),
     ] = False
+
+    def __post_init__(self) -> None:
+        for name, limit in _MEMORY_LIMITS.items():
+            if getattr(self, name) is UNSET:
+                structs.force_setattr(self, name, limit if self.kind == "memory" else 0)
 
 
 class HistoryLimits(Section, frozen=True, kw_only=True):

@@ -21,4 +21,4 @@ auth:
 
 channels:
   - pattern: "user.**"
-    history: {kind: durable, messages_max: 20000}    # for one day, unless you set age_s_max
+    history: {kind: durable, messages_max: 20000, age_s_max: 1d}

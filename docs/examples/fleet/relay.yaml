@@ -31,7 +31,7 @@ auth:
 channels:
   - pattern: "fleet.*.telemetry"
     retained: true
-    history: {kind: durable, messages_max: 1000}    # for one day, unless you set age_s_max
+    history: {kind: durable, messages_max: 1000, age_s_max: 1d}
   - {pattern: "fleet.*.commands", retained: true}
   - {pattern: fleet.summary, retained: true}
 

@@ -14,6 +14,6 @@ store: {kind: redis}
 redis:
   address: unix:relay-data/redis/redis.sock     # the server that the start script runs; yours may be tcp:HOST:6379
 
-channels:                                       # by default, a history keeps one day and 1,000 messages
-  - {pattern: lobby, history: {kind: durable}}
-  - {pattern: "room.**", history: {kind: durable}}
+channels:
+  - {pattern: lobby, history: {kind: durable, messages_max: 1000, age_s_max: 1d}}
+  - {pattern: "room.**", history: {kind: durable, messages_max: 1000, age_s_max: 1d}}

@@ -181,8 +181,8 @@ def _note_weak_settings(project: Project, site: Site) -> None:
     if patterns and "channels" in project.settings and not site.uses_redis:
         project.notes.append(
             f"the history of {', '.join(patterns)} is in memory, and can be lost with a node; "
-            f"to keep it, write `history: {{kind: durable}}` in {project.file.name}. By default, even that keeps only "
-            "one day and 1,000 messages: docs/guides/history.md"
+            f"to keep it, write `history: {{kind: durable}}` in {project.file.name}, with the limits that you "
+            "want: docs/guides/history.md"
         )
     if config.user_budget is None:
         project.notes.append("without a `user_budget`, one user can fill a node: docs/deployment/overload.md")

@@ -24,7 +24,6 @@ The application:
 Settings with surprising effects, which are errors if they leave the node open:
     warnings, per_node               general warnings, and features that nodes do not share
     guards                           access rules that have no effect
-    history_limits                   the default limits of durable histories
     costly_models                    pydantic models with which one message could end the node
     missing_access                   logins that are refused or useless for lack of permissions
     logouts                          users whom the keys cannot log out

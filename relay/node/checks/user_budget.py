@@ -52,7 +52,7 @@ def _share_warnings(config: Config, budget: UserBudget) -> Iterator[str]:
     store = config.store
     # A history under a fixed name is bounded by its own size, and one in memory makes room when that runs short.
     ages_s = [
-        rule.history.age_s_max
+        rule.history.age_s_max or 0
         for rule in config.channels
         if rule.history is not None and rule.history.kind != "memory" and is_pattern(rule.pattern)
     ]

@@ -50,7 +50,7 @@ auth:
       permissions: {{publish: ["room.*"], subscribe: ["room.*"], presence: ["room.*"]}}
 api:
   keys: [{{name: backend, hash: sha256${"0" * 64}, session_listeners: [local]}}]
-channels: [{{pattern: "room.*", history: {{kind: durable}}}}]
+channels: [{{pattern: "room.*", history: {{kind: durable, age_s_max: 1d}}}}]
 log: {{format: json}}
 """
 MONITORING = DEPLOY / "monitoring"

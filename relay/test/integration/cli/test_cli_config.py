@@ -78,27 +78,19 @@ class ConfigCommandTests(CommandCase):
         self.assertEqual(result.stdout, f"{path}: valid\n")
         self.assertNotIn("anonymous sessions are refused", result.stderr)
 
-    def test_check_prints_the_default_limits_of_a_durable_history(self):
-        path = self.file("channels: [{pattern: chat, history: {kind: durable}}]")
-        limits = "1,000 messages (messages_max), 8 MiB (bytes_max), 24 hours (age_s_max)"
-        expected = f"{path}: info: by default, the history of chat keeps at most {limits}; 0 lifts a limit\n"
-        self.assertIn(expected, self.run_command("check", path).stderr)
+    def shown_limits(self, history):
+        path = self.file(f"channels: [{{pattern: chat, history: {history}}}]")
+        (rule,) = json.loads(self.run_command("show", "--json", path).stdout)["channels"]
+        return [rule["history"][name] for name in ("messages_max", "bytes_max", "age_s_max")]
 
-    def test_check_omits_the_limits_that_a_rule_sets(self):
-        path = self.file(
-            "channels:\n"
-            "- {pattern: memory, history: {}}\n"
-            "- {pattern: chosen, history: {kind: durable, messages_max: 0, bytes_max: 0, age_s_max: 86400}}\n"
-            "- {pattern: chat, history: {kind: durable, messages_max: 1000, bytes_max: 0}}\n"
-        )
-        report = json.loads(self.run_command("check", "--json", path).stdout)
-        expected = "by default, the history of chat keeps at most 24 hours (age_s_max); 0 lifts a limit"
-        self.assertEqual(report["info"], [expected])
-        self.assertNotIn(expected, report.get("notes", ()))
+    def test_durable_history_has_only_the_limits_that_its_rule_names(self):
+        for kind in ("durable", "redis"):
+            self.assertEqual(self.shown_limits(f"{{kind: {kind}}}"), [0, 0, 0])
+            self.assertEqual(self.shown_limits(f"{{kind: {kind}, age_s_max: 30d}}"), [0, 0, 30 * 86_400])
 
-    def test_check_before_a_reload_omits_the_default_limits(self):
-        path = self.file("channels: [{pattern: chat, history: {kind: durable}}]")
-        self.assertNotIn("history of chat", self.run_command("check", "--for-reload", path).stderr)
+    def test_memory_history_has_default_limits(self):
+        self.assertEqual(self.shown_limits("{}"), [1000, 8 << 20, 86_400])
+        self.assertEqual(self.shown_limits("{messages_max: 0, bytes_max: 1MiB}"), [0, 1 << 20, 86_400])
 
     def test_check_takes_the_environment(self):
         result = self.run_command("check", self.file(""), RELAY_REACTOR="epol")

@@ -26,7 +26,7 @@ LOWERED_LIMITS = {
     "limits": {"channels_max": 1000, "subscriptions_max": 10},  # These keep the proportion of their defaults.
 }
 """The shared limits are lowered, so that one user could fill them quickly. The budget's amounts stay as they are."""
-DURABLE_ROOMS = {"pattern": "room.kept.*", "history": {"kind": "durable"}}
+DURABLE_ROOMS = {"pattern": "room.kept.*", "history": {"kind": "durable", "age_s_max": "1d"}}
 FURTHER_PERMISSIONS = {
     "publish": ["room.**"],
     "subscribe": ["room.**"],

@@ -31,16 +31,16 @@ class SettingTests(SynchronousTestCase):
 
 class WarningTests(SynchronousTestCase):
     def test_defaults_fit(self):
-        self.assertEqual(warnings_for(channels=history("room.*")), "")
+        self.assertEqual(warnings_for(channels=history("room.*", age_s_max="1d")), "")
 
     def test_no_warning_without_a_budget(self):
-        self.assertEqual(warnings_for(user_budget=None, channels=history("room.*", age_s_max=0)), "")
+        self.assertEqual(warnings_for(user_budget=None, channels=history("room.*")), "")
 
     def test_history_without_an_age(self):
-        self.assertIn("set age_s_max", warnings_for(channels=history("room.*", age_s_max=0)))
+        self.assertIn("set age_s_max", warnings_for(channels=history("room.*")))
 
     def test_single_channel_needs_no_age(self):
-        self.assertEqual(warnings_for(channels=history("lobby", age_s_max=0)), "")
+        self.assertEqual(warnings_for(channels=history("lobby")), "")
 
     def test_long_history(self):
         warnings = warnings_for(channels=history("room.*", age_s_max=365 * 86_400))
