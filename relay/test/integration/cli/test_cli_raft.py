@@ -245,7 +245,7 @@ class ClusterTests(SynchronousTestCase):
         """Node 4 joins and is promoted, the leader is killed and restarted, and node 4 is removed."""
         self.run_raft("put", "m", "before")
         self.processes.nodes[4].start()
-        self.run_raft("member", "add", "4", node=0)
+        self.change_fourth_member("add")
         self.change_fourth_member("promote")
         self.assertEqual(self.run_raft("get", "m", node=4), "before")
         leader = asyncio.run(self.processes.leader(1, 2, 3, 4))
@@ -303,7 +303,7 @@ class ClusterTests(SynchronousTestCase):
         return process
 
     def change_fourth_member(self, change: str) -> str:
-        """Promote or remove node 4, retrying until the cluster allows it."""
+        """Add, promote or remove node 4, retrying until the cluster allows it."""
         urls = [word for node in (1, 2, 3) for word in ("--url", self.processes.url(node))]
         for _ in range(300):
             result = run("member", change, "4", *urls, "--timeout", "30")

@@ -96,7 +96,7 @@ class ReadinessTests(SynchronousTestCase):
         while True:
             try:
                 return await operator.call("$admin.cluster.remove", {"node": 3})
-            except Conflict as error:
+            except (Conflict, Unavailable) as error:
                 if not error.temporary or time.monotonic() > deadline:
                     raise
             await asyncio.sleep(0.1)

@@ -11,6 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli.main import cli
 from relay.client.aio import connect
 from relay.test.support.faults.network import Network, run
+from relay.test.support.polling import when_available
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess, inherited, twistd_command
 from relay.test.support.servers.registry_servers import EtcdServer
@@ -35,7 +36,7 @@ async def read_history(node):
 
 async def add_learner(node, number):
     async with await connect(node.tcp) as client:
-        await client.call("$admin.cluster.add", {"node": number})
+        await when_available(lambda: client.call("$admin.cluster.add", {"node": number}), may_repeat=True)
 
 
 class FoundingTests(SynchronousTestCase):

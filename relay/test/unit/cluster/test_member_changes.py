@@ -30,6 +30,7 @@ class MemberChangeTests(SynchronousTestCase):
             leader = self.cluster.elect(number)
             if leader.node != number:
                 self.cluster.call(leader.group(number).transfer, number)
+        self.cluster.run(0.5)  # A new leader accepts changes once it has applied its first entry.
         poller = LoopingCall(self.follow)
         poller.clock = self.cluster.clock
         poller.start(1.0)
@@ -106,6 +107,7 @@ class MemberChangeTests(SynchronousTestCase):
     def test_leader_that_lags_in_another_group_changes_nothing(self):
         self.following.clear()
         self.cluster.call(self.cluster[2].group(2).remove, 1)
+        self.cluster.call(self.cluster[2].group(2).propose, b"node 1 never gets this")
         error = self.assertRaises(Unavailable, self.change, "add", 4)
         self.assertIn("the Raft groups 2 have no leader, or this node lags", str(error))
         self.assertEqual((error.outcome, self.cluster[1].group().status().learners), ("not_done", ()))
