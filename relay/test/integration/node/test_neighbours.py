@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.neighbours.all_at_once import WAIT_CPU_S_MAX, GreedyUser
 from relay.test.support.neighbours.holdings import HOLDINGS
-from relay.test.support.neighbours.one_realm import USER_HOLDINGS, NewSite
+from relay.test.support.neighbours.one_realm import STORED_BYTES, USER_HOLDINGS, NewSite
 from relay.test.support.neighbours.protocols import PROTOCOLS
 from relay.test.support.neighbours.site import Site, checklist_settings
 
@@ -54,9 +54,16 @@ class OneRealmTests(SynchronousTestCase):
         for holding in USER_HOLDINGS:
             site.check(holding)
 
+    def test_flood_of_histories_blocks_no_other_user_even_without_the_budget(self):
+        """Only the back end's job is refused, which is as large as each flooded channel."""
+        (refusal,) = self.start("one", has_budget=False).refusals_after(STORED_BYTES)
+        self.assertIn(STORED_BYTES.blocks_with, refusal["detail"])
+
     def test_each_holding_blocks_the_others_without_the_budget(self):
         site = self.start("one", has_budget=False)
         for holding in USER_HOLDINGS:
+            if holding is STORED_BYTES:
+                continue  # The others have used up the names, so it has a test of its own.
             if holding.blocks_with:
                 self.assertIn(holding.blocks_with, str(site.refusals_after(holding)))
             else:

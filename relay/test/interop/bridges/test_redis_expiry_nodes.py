@@ -8,6 +8,7 @@ import urllib.request
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
+from relay.errors import Full
 from relay.redis.state.keyspace import OUT_OF_MEMORY
 from relay.test.support.faults.settable_clock import SteppedClock
 from relay.test.support.fixtures import mqtt
@@ -92,6 +93,37 @@ class NodeTests(SynchronousTestCase):
         self.node.wait_until(lambda: "damage" in self.problem_kinds())
         job = self.request(lambda client: anext(aiter(client.consume("jobs", ack="explicit"))))
         self.assertEqual(job.value, "new")
+
+    def test_flood_is_named_and_stops_nobody_else_until_it_is_purged(self):
+        permissions = {"publish": ["**"], "call": ["$admin.**"]}
+        channels = [{"pattern": "*", "history": {"kind": "redis"}}]
+        self.start_node(ACL, "redis", channels=channels, auth={"anonymous": {"permissions": permissions}})
+        used = int(self.redis.info("INFO", "memory")["used_memory"])
+        self.redis.call("CONFIG", "SET", "maxmemory", used + (24 << 20))
+
+        async def is_stored(client, channel):
+            try:
+                await client.publish(channel, bytes(100_000))
+            except Full:
+                return False
+            return True
+
+        async def flood(client, count_max):
+            for _ in range(count_max):
+                if not await is_stored(client, "flood"):
+                    return
+
+        self.request(lambda client: flood(client, 130))
+        self.node.wait_until(lambda: "the channel 'flood'" in str(self.call_admin("cluster.status")))
+        self.request(lambda client: flood(client, 1000))
+        self.assertTrue(self.request(lambda client: is_stored(client, "chat")))
+
+        self.call_admin("channel.purge", channel="flood")
+        self.node.wait_until(lambda: not self.problem_kinds())
+        self.assertTrue(self.request(lambda client: is_stored(client, "flood")))
+
+    def call_admin(self, operation, **request):
+        return self.request(lambda client: client.call(f"$admin.{operation}", request)).value
 
     def test_full_redis_is_a_problem_of_a_ready_node(self):
         self.start_node(ACL, "redis")

@@ -116,6 +116,7 @@ class UserHolding(NamedTuple):
         return self.take.__name__
 
 
+STORED_BYTES = UserHolding(stored_bytes, "UserBudget.bytes_per_hour_max", "the store is full")
 USER_HOLDINGS = (
     UserHolding(subscriptions, "UserBudget.sessions_max", "limits.channels_max"),
     UserHolding(patterns, "UserBudget.patterns_max", ""),
@@ -127,7 +128,7 @@ USER_HOLDINGS = (
     UserHolding(inboxes, "UserBudget.names_per_hour_max", "queue_limits.queues_max"),
     UserHolding(last_values, "", "last_values.values_max"),
     UserHolding(histories, "", "store.channels_max"),
-    UserHolding(stored_bytes, "UserBudget.bytes_per_hour_max", ""),
+    STORED_BYTES,
 )
 
 
