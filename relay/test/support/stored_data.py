@@ -241,11 +241,12 @@ class StoredDataCase(SynchronousTestCase):
         self.assertEqual((status["cluster"], status["voters"]), ("kept", voters))
 
     def check_revision(self, status):
-        """The only writes since the recording created internal keys, such as the one for the revoked token."""
+        """The only writes since the recording created internal keys, or gave a schedule's row a node's start time."""
         was = self.written["cluster"]
         created_keys = status["keys"] - was["status"]["keys"]
         other_writes = status["revision"] - was["pairs"]["revision"] - created_keys
-        self.assertEqual(other_writes, 0)
+        schedule_writes_max = len(self.written["config"].get("schedules", ())) * len(self.nodes)
+        self.assertIn(other_writes, range(schedule_writes_max + 1))
 
     def check_mqtt(self) -> None:
         """Sessions keep their subscriptions, waiting messages and packet ids, at whichever node they reconnect."""
