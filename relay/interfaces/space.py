@@ -76,5 +76,7 @@ def space_problem(cause: str, remedy: str, owners: Iterable[Owner]) -> Problem:
     largest = nlargest(REPORTED_OWNERS_MAX, owners)
     if not largest:
         return Problem("capacity", warning)
-    names = ", ".join(f"the {owner.kind} {owner.name!r} in realm {owner.realm!r}" for owner in largest)
+    names = ", ".join(
+        f"the {owner.kind} {owner.name!r} in realm {owner.realm!r} ({owner.size / 2**20:.1f} MiB)" for owner in largest
+    )
     return Problem("capacity", f"{warning}; the largest: {names}", public_message=warning)

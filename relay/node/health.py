@@ -178,6 +178,8 @@ class HealthService(NodeService):
                 self._log_problem(problem)  # There has been no warning yet.
             elif _is_about_budgets(self._latest_problems[kind]) and not _is_about_budgets(problem):
                 self._log_problem(problem)  # Any user can cause the earlier one, so it must not hide this one.
+            elif problem.public_message == self._latest_problems[kind].message != problem.message:
+                self._log_problem(problem)  # It has gained details, such as the names of the largest channels.
         for kind in self._first_seen_s.keys() - problem_by_kind.keys():
             ended = self._latest_problems[kind]
             self._record_ended(kind, ended.message, self._first_seen_s.pop(kind), now_s, unready=ended.unready)

@@ -78,7 +78,9 @@ class FillingTests:
             self.assertIsNone(self.publish("flood"))
         self.tick()
         (problem,) = space_problems([self.filled])
-        self.assertIn("the largest: the channel 'flood' in realm 'r', the channel 'small'", problem.message)
+        self.assertRegex(
+            problem.message, r"largest: the channel 'flood' in realm 'r' \([\d.]+ MiB\), the channel 'small'"
+        )
         self.assertNotIn("flood", problem.public_message)
         self.assertEqual([self.publish("flood") for _ in range(10)], [None] * 10)
 

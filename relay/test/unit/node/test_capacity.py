@@ -5,9 +5,11 @@ from twisted.logger import formatEvent
 
 from relay.core.overload import REPORT_S
 from relay.errors import Full, LimitExceeded
+from relay.interfaces.space import Owner, space_problem
 from relay.node import health
 from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
+from relay.node.storage import StorageService
 from relay.test.support.fixtures.in_process import InProcessCase
 
 
@@ -94,6 +96,21 @@ class NamedCauseTests(InProcessCase):
         self.wait(self.connect().subscribe("room"))
         self.pass_time(2)
         self.assertIn("limits.channels_max", str(lines))
+
+    def test_largest_channels_are_logged_once_they_are_known(self):
+        self.start()
+        owners = []
+        self.patch(
+            StorageService, "problems", lambda service: [space_problem("it is filling up", "enlarge it", owners)]
+        )
+        self.pass_time(2)
+        lines = []
+        self.patch(health.log, "observer", lambda event: lines.append(formatEvent(event)))
+        for size in (1 << 20, 2 << 20):
+            owners[:] = [Owner(size, "channel", "default", "flood")]
+            self.pass_time(2)
+        [line] = lines
+        self.assertIn("the channel 'flood' in realm 'default' (1.0 MiB)", line)
 
     def test_plugin_client_has_no_budget(self):
         self.exceed_budget()
