@@ -67,6 +67,14 @@ def use_directory(data: str, directory: Path) -> None:
             (own_directory / f"{file_id}.json").unlink()
 
 
+def count_own_files(data: str, settings: FileStore | None) -> int:
+    """Return the number of files that a node serves from its data directory, which no other node can read."""
+    if settings is None or settings.directory:
+        return 0
+    _, metadata_pattern = UPLOAD_FILES
+    return len(list(Path(data, DIRECTORY).glob(metadata_pattern)))
+
+
 def total_size(directory: Path) -> int:
     """Return the size of everything in ``directory``."""
     size = 0

@@ -36,6 +36,7 @@ class MemberChanges:
 
     Args:
         find_lagging_on: Runs ``find_lagging`` on another node.
+        count_own_files_on: Asks a node how many stored files only it has.
         was_member: Returns whether a node has ever been a member.
     """
 
@@ -44,11 +45,13 @@ class MemberChanges:
         groups: MultiRaft,
         clock: IReactorTime,
         find_lagging_on: Callable[[NodeId, list[int]], Awaitable[list[int]]],
+        count_own_files_on: Callable[[NodeId], Awaitable[int]],
         was_member: Callable[[NodeId], bool],
     ) -> None:
         self._groups = groups.groups
         self._clock = clock
         self._find_lagging_on = find_lagging_on
+        self._count_own_files_on = count_own_files_on
         self._was_member = was_member
 
     async def change(self, change: MemberChange, node: NodeId, force: bool = False) -> ConfState:
@@ -57,7 +60,7 @@ class MemberChanges:
         This node must lead group 1, unless that group has already made the change.
 
         Args:
-            force: Allows a removal that would lose the majority.
+            force: Allows a removal that would lose the majority, or stored files.
         """
         deadline_s = self._clock.seconds() + MEMBER_CHANGE_S_MAX
 
@@ -65,7 +68,8 @@ class MemberChanges:
         lagging = [] if force else await self.find_lagging(list(self._groups))
         if lagging:
             raise Unavailable(
-                f"the Raft groups {_join(lagging)} have no leader, or this node lags behind in them; try again later"
+                f"the Raft groups {_join(lagging)} have no leader, or this node lags behind in them or has left them; "
+                "try again later, or ask another node"
             )
 
         # 2. Change group 1, unless an earlier attempt has done so.
@@ -107,11 +111,25 @@ class MemberChanges:
         if change == "add":
             await as_deferred(partial(group.add_learner, node))
         elif change == "remove":
+            if not force:
+                await self._require_no_own_files(node)
             await as_deferred(partial(group.remove, node, force=force))
         else:
             if group.leading and node in group.status().learners:
                 await self._require_caught_up(node)
             await as_deferred(partial(group.promote, node))
+
+    async def _require_no_own_files(self, node: NodeId) -> None:
+        """Raise ``Conflict`` if ``node`` has stored files that its recipients could no longer fetch."""
+        try:
+            count = await self._count_own_files_on(node)
+        except RelayError:
+            return  # A node that is down serves no files, and must not keep itself from being replaced.
+        if count:
+            raise Conflict(
+                f"only node {node} has {count} of the stored files; set files.directory to a volume that all nodes "
+                "share and restart them, or stop that node first to give the files up"
+            )
 
     async def _require_caught_up(self, node: NodeId) -> None:
         """Raise ``Conflict`` unless ``node`` has the data of every group. Writes may soon have to wait for its vote."""

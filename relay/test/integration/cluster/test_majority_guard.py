@@ -1,12 +1,15 @@
-"""Tests that every front end of a real cluster refuses to remove a voter that the majority needs."""
+"""Tests that real nodes refuse a removal that would lose the majority, or stored files."""
 
 import asyncio
 import signal
+from pathlib import Path
 
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.main import cli
+from relay.interfaces.backup_records import FileRecord
+from relay.store.stored_files import write_files
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.cluster_processes import cluster
 
@@ -40,3 +43,18 @@ class MajorityGuardTests(SynchronousTestCase):
 
             wait_until(is_refused, "the removal is refused")
             wait_until(is_removed_by_force, "the forced removal is accepted")
+
+
+class StoredFilesTests(SynchronousTestCase):
+    def test_node_that_alone_has_a_file_is_not_removed(self):
+        with cluster(files={}) as nodes:
+            asyncio.run(nodes.leader())
+            write_files(Path(nodes.nodes[3].config["data"], "files"), [FileRecord("0" * 16, b"text", b"{}")])
+            arguments = ["cluster", "remove", "--node", "3", "--url", nodes.url(1)]
+
+            def is_refused():
+                result = CliRunner().invoke(cli, arguments)
+                self.assertNotEqual(result.exit_code, 0)
+                return "only node 3 has 1 of the stored files" in result.output
+
+            wait_until(is_refused, "the removal is refused")

@@ -1,6 +1,6 @@
 """Tests that a command that changes the members succeeds only when every Raft group has followed."""
 
-from twisted.internet.defer import Deferred, fail
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
@@ -22,8 +22,11 @@ class MemberChangeTests(SynchronousTestCase):
     def setUp(self):
         self.cluster = GroupCluster(4, (1, 2), founders=3)
         self.following = set(self.cluster.members)
+        self.own_files = {}
         self.changes = {
-            node: MemberChanges(member.groups, self.cluster.clock, self.find_lagging_on, lambda node: node <= 4)
+            node: MemberChanges(
+                member.groups, self.cluster.clock, self.find_lagging_on, self.count_own_files_on, lambda node: node <= 4
+            )
             for node, member in self.cluster.members.items()
         }
         for number in (1, 2):
@@ -44,6 +47,11 @@ class MemberChangeTests(SynchronousTestCase):
         if not self.cluster.alive(node):
             return fail(Unavailable("no link"))
         return self.changes[node].find_lagging(numbers)
+
+    def count_own_files_on(self, node):
+        if node not in self.cluster.members or not self.cluster.alive(node):
+            return fail(Unavailable("no link"))
+        return succeed(self.own_files.get(node, 0))
 
     def change(self, change, node, on=1):
         outcome = Deferred.fromCoroutine(self.changes[on].change(change, node))
@@ -80,6 +88,16 @@ class MemberChangeTests(SynchronousTestCase):
         self.assertIn("does not answer", str(self.assertRaises(Conflict, self.change, "promote", 4)))
 
     def test_removed_node_has_left_every_group(self):
+        self.change("remove", 3)
+        self.assertEqual(self.voters(), [(1, 2)] * 2)
+
+    def test_node_with_stored_files_is_removed_only_once_it_has_stopped(self):
+        self.own_files[3] = 2
+        self.assertIn(
+            "only node 3 has 2 of the stored files", str(self.assertRaises(Conflict, self.change, "remove", 3))
+        )
+        self.assertEqual(self.voters(), [(1, 2, 3)] * 2)
+        self.cluster.kill(3)
         self.change("remove", 3)
         self.assertEqual(self.voters(), [(1, 2)] * 2)
 
