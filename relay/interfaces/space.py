@@ -3,7 +3,8 @@
 A store's *room* is what it can take before it reaches its limit, or the reserve of its disk. An *owner*, which is a
 channel or a queue, may grow only while the room exceeds a sixteenth of the owner's size plus a 64th of its realm's. So
 the largest owners are refused first, and always leave something for the smaller ones. Switches share their buffers in
-this way (Choudhury and Hahne's dynamic thresholds).
+this way (Choudhury and Hahne's dynamic thresholds). Small owners may use half of their realm's share, so that they
+outlast a flood that is spread over many of the realm's channels.
 
 Where the room is measured only now and then, or shrinks in steps, an owner must also leave its own size free, up to the
 size of a *burst*.
@@ -58,8 +59,10 @@ class Room(NamedTuple):
 
     def owner_bytes_max(self, realm_bytes: int) -> int:
         """Return the size of the largest owner that may grow in a realm of that size. If negative, none may."""
-        spare = self.bytes - realm_bytes // REALM_DIVISOR
-        return max(spare * OWNER_DIVISOR // (OWNER_DIVISOR + 1), (spare - self.burst_bytes) * OWNER_DIVISOR)
+        realm_share = realm_bytes // REALM_DIVISOR
+        small_max = (self.bytes - realm_share // 2) * OWNER_DIVISOR // (OWNER_DIVISOR + 1)
+        large_max = (self.bytes - realm_share - self.burst_bytes) * OWNER_DIVISOR
+        return max(small_max, large_max)
 
     def margin_for(self, used_bytes: int) -> int:
         """Return the room above which nobody is refused, in a store that holds ``used_bytes``."""

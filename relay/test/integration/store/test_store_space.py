@@ -64,6 +64,12 @@ class FillingTests:
         self.flood(lambda number: self.publish(f"small.{number}"))
         self.assertIsNone(self.publish("chat", realm="other"))
 
+    def test_flood_of_many_channels_leaves_room_for_a_small_one(self):
+        for channel in range(50):
+            self.publish(f"flood.{channel}", frame=FRAME * 3)
+        self.flood(lambda number: self.publish(f"flood.{number % 50}", frame=bytes(1000)))
+        self.assertEqual([self.publish(f"chat.{number}", frame=bytes(1000)) for number in range(15)], [None] * 15)
+
     def test_large_channel_at_its_own_limit_continues(self):
         count = self.flood(lambda _: self.publish("flood"))
         self.assertIsNone(self.publish("flood", messages_max=count))
