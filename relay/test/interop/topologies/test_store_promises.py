@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import shutil
 import signal
 from functools import partial
@@ -27,11 +28,12 @@ async def refused_value_leaves_the_previous_one(fleet):
     await assert_receives(await fleet.a.subscribe("plain.door", retained=True), ["closed"])
 
 
-async def write_keys(fleet, count):
+async def write_keys_up_to(fleet, revision):
     async with await fleet.b.client() as client:
         for keys in (client.keys, client.key_group("orders")):
-            for number in range(count):
-                await when_available(partial(keys.put, f"w/{number}", "x"), may_repeat=True)
+            for number in itertools.count():
+                if await when_available(partial(keys.put, f"w/{number}", "x"), may_repeat=True) >= revision:
+                    break
 
 
 async def watches_end_with_their_store(fleet):
@@ -47,7 +49,7 @@ async def watches_end_with_their_store(fleet):
         if "redis" in node.config:
             node.config["redis"]["prefix"] = "emptied"
     await fleet.start_again()
-    await write_keys(fleet, max(watch.next_revision for watch in watches))
+    await write_keys_up_to(fleet, max(watch.next_revision for watch in watches))
     for watch in watches:
         assert await fails_with(Gone, anext(watch))
 
