@@ -9,6 +9,7 @@ Unlike Raft, Redis can lose the end of the log in a failover. Three rules limit 
   tokens, lease IDs and session IDs are indexes.
 - Each entry names its predecessor. A process whose latest entry is gone notices that, and rebuilds its state.
 - An empty entry marks each change of primary. It makes the store's revision jump ahead, and ends all watches.
+  A new log begins with one too, so that it repeats no revision of a log that was erased.
 
 A leader counts the leases' time from the latest time command in the log, so its count is void once another leader has
 appended one. Redis therefore rejects a time command if the log has one that its proposer had not seen, and a leader
@@ -310,8 +311,11 @@ def _apply(machine: KeyValueMachine, entry: Entry) -> object:
     if entry.data:
         return machine.apply([entry])[0]
 
-    machine.state.keys.skip_to_revision(entry.index)
-    _report_new_state(machine)
+    keys = machine.state.keys
+    is_new = not keys.revision  # The watches of an empty store have missed nothing.
+    keys.skip_to_revision(entry.index, compact=not is_new)
+    if not is_new:
+        _report_new_state(machine)
     return None
 
 

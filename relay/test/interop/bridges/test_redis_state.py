@@ -226,6 +226,7 @@ class CommandLogTests(StateTestCase):
 
     async def test_leader_counts_afresh_after_the_time_of_another(self):
         leader = await self.replica(1)
+        await leader.execute(Grant(60_000))
         other = await self.replica(2)
         terms = []
         leader._machine.on_leadership = terms.append
@@ -239,6 +240,7 @@ class CommandLogTests(StateTestCase):
 
     async def test_leader_counts_afresh_after_a_grant_has_overtaken_its_time(self):
         leader = await self.replica(1)
+        await leader.execute(Grant(60_000))
         other = await self.replica(2)
         terms = []
         leader._machine.on_leadership = terms.append
@@ -341,6 +343,19 @@ class CommandLogTests(StateTestCase):
         witness = await self.erase_after_some_writes()
         current = await self.elect(await self.replica(2), "current")
         self.assertGreater(current.token, leader_of(witness.state.keys, "e").token)
+
+    async def test_revision_increases_after_an_erasure_that_no_node_has_outlived(self):
+        witness = await self.erase_after_some_writes()
+        newcomer = await self.replica(2)
+        await newcomer.execute(Txn((Put("new", b""),)))
+        self.assertGreater(newcomer.state.keys.get("new").mod_revision, witness.state.keys.revision)
+
+    async def test_watch_of_an_empty_store_gets_its_first_key(self):
+        keys = await self.replica(1)
+        watch = keys.watch("", 0)
+        self.addCleanup(watch.close)
+        await keys.execute(Txn((Put("first", b""),)))
+        self.assertIn("first", str(await watch.read(1)))
 
     async def test_tokens_and_revisions_do_not_go_back(self):
         """That holds even if the next writer has never seen the lost entries."""
