@@ -21,6 +21,8 @@ from relay.keys.kv.commands import Limits
 
 MEMBERS: Final = range(900_000_000_000, 1_000_000_000_000)
 """The range from which non-voting members choose their node IDs."""
+MEMBER_CHANGE_S_MAX: Final = 9.0
+"""How long a change of the members waits for the Raft groups. This is less than the command line's timeout."""
 FOUNDERS_MAX: Final = 64
 """The number of founders that fit into the link handshake."""
 

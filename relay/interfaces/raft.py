@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from zope.interface import Attribute, Interface
 
@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from relay.errors import RelayError
 
 MemberChange = Literal["add", "promote", "remove"]
-MEMBER_CHANGE_S_MAX: Final = 9.0
-"""How long a change of the members waits for the Raft groups. This is less than the command line's timeout."""
 
 
 class IStateMachine(Interface):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Final, Literal
 
 from relay.admin.schema.base import Operation, Reply, Request, field
+from relay.config.cluster import MEMBER_CHANGE_S_MAX
 from relay.config.types import WHOLE_MAX
-from relay.interfaces.raft import MEMBER_CHANGE_S_MAX
 
 
 class ShowCluster(Request, frozen=True, kw_only=True):

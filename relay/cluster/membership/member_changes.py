@@ -19,8 +19,9 @@ from relay.cluster.multiraft.group import GroupStatus, RaftGroup
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.raft.types import ConfState
 from relay.cluster.slots.membership import REFERENCE_GROUP
+from relay.config.cluster import MEMBER_CHANGE_S_MAX
 from relay.errors import Conflict, RelayError, Unavailable
-from relay.interfaces.raft import MEMBER_CHANGE_S_MAX, MemberChange
+from relay.interfaces.raft import MemberChange
 from relay.util.coroutines import as_deferred
 from relay.util.node_ids import NodeId
 
