@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any
 
+import msgspec
+
 from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
 from relay.wire.typed.results.shapes import ARRAY_TYPES, SCALAR_TYPES
 from relay.wire.typed.value_differences import fields_of_class
@@ -28,6 +30,8 @@ def find_objects(value: Any, is_wanted: Callable[[Any], bool], enters_models: bo
             pending += part
         elif is_wanted(cls):
             yield part
+        elif isinstance(part, msgspec.Struct):
+            pending += msgspec.structs.astuple(part)  # These are what msgspec writes, even if a subclass hides one.
         elif (names := field_names_of(cls)) is not None:
             pending += [getattr(part, name, None) for name in names]
         elif enters_models:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+import importlib
 import itertools
 import math
 from collections import OrderedDict, namedtuple
@@ -350,6 +351,10 @@ class TableTests(FollowingCase):
                 history.append(current)
                 for earlier in history:
                     self.assert_client_follows(*earlier, *current)
+
+    def test_hidden_field_of_a_struct_is_copied_when_pydantic_is_in_use(self):
+        importlib.import_module("pydantic.dataclasses")
+        self.assertEqual(as_json(to_json_state({"all": [Borrowed(0, 1)]})), {"all": [{"a": 0, "b": 1}]})
 
     def test_each_base_gets_only_its_own_changes(self):
         state = {"all": {str(number): Plain() for number in range(TABLE_ROWS_MIN + 1)}}
