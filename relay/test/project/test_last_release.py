@@ -25,6 +25,7 @@ BROKEN_ON_PURPOSE = {
     "python relay.interfaces.IRelayPlugin before_subscribe": "the hook `before_subscribe`",
     "python relay.config.Config *defaults_version": "a retired setting as an argument",
     "python relay.config.Config __init__ yaml_1_2_documents": "a retired setting as an argument",
+    "python relay.integration.NodeServices __init__ process_problems": "`process_problems`",
     **{f"setting * {path.rpartition('.')[2]}": "a retired setting at its other value" for path in RETIRED},
     "setting Cluster api local": "the value `local` of `cluster.api`",
     "setting PushRule inbox unconfirmed": "`inbox: unconfirmed`",
