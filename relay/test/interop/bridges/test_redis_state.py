@@ -18,7 +18,7 @@ from relay.keys.kv.elections import leader_of
 from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv_client import KeyValueClient
 from relay.keys.lease_clock import LeaseClock
-from relay.redis.state import command_log, last_values
+from relay.redis.state import command_log, keyspace, last_values
 from relay.redis.state.outboxes import RedisOutboxes
 from relay.redis.state.queues import RedisQueues
 from relay.redis.state.roster import FORMAT, Roster, read_format
@@ -401,6 +401,31 @@ class LastValueTests(StateTestCase):
         channels = [value.channel for value in values]
         self.assertEqual(channels, sorted(set(channels)))
         return {value.channel: value.frame for value in values}
+
+    async def lose_a_change(self):
+        """Write a value and evict its list of changes. Return the partition, and a reader's earlier position."""
+        partition = keyspace.partition_of("r\0a", last_values.PARTITIONS)
+        start = await self.store.read_changes(partition, last_values.ChangePosition(b"", 0))
+        await self.write(a=b"1")
+        (key,) = self.redis.call("KEYS", "*:changes")
+        self.redis.call("DEL", key)
+        return partition, start.position
+
+    async def test_reader_notices_a_lost_list_of_changes(self):
+        partition, position = await self.lose_a_change()
+        self.assertIsNone((await self.store.read_changes(partition, position)).values)
+
+    async def test_later_write_does_not_hide_a_lost_list_of_changes(self):
+        partition, position = await self.lose_a_change()
+        await self.write(a=b"2")
+        self.assertIsNone((await self.store.read_changes(partition, position)).values)
+
+    async def test_changes_are_listed_again_after_their_list_was_lost(self):
+        partition, position = await self.lose_a_change()
+        restart = await self.store.read_changes(partition, position)
+        await self.write(a=b"2")
+        changes = await self.store.read_changes(partition, restart.position)
+        self.assertEqual([value.frame for value in changes.values], [b"2"])
 
     async def test_damaged_value_is_skipped(self):
         await self.write(a=b"1")
