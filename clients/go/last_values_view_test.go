@@ -3,6 +3,7 @@ package relay_test
 import (
 	"context"
 	"errors"
+	"log"
 	"strings"
 	"testing"
 
@@ -24,6 +25,18 @@ func TestViewHasTheLastValues(t *testing.T) {
 	ok(c.Publish(ctx, channel, nil, relay.Retain()))(t)
 	eventually(t, func() bool { return view.Len() == 0 })
 	equal(t, len(before), 1)
+}
+
+func TestEmptyViewWithoutARuleWarnsOnce(t *testing.T) {
+	ctx := t.Context() // begin would let other tests log at the same time.
+	c := connect(t, shared.stream)
+	var output strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&output)
+	for range 2 {
+		ok(c.LastValuesView(ctx, unique("view"), nil))(t).Close()
+	}
+	equal(t, strings.Count(output.String(), "retained: true"), 1)
 }
 
 func TestViewCanCloseItselfInItsCallback(t *testing.T) {

@@ -35,6 +35,7 @@ type viewEnd struct {
 	More      bool   `json:"more"`
 	CurrentMS uint64 `json:"current_ms"`
 	Reason    string `json:"reason"`
+	Warning   string `json:"warning"`
 }
 
 // viewPage is the outcome of one request.
@@ -165,6 +166,9 @@ func (f *viewFollower) apply(page viewPage) (time.Duration, error) {
 	f.isOpenOnNode = true
 	if page.Count != len(page.changes) {
 		return 0, temporaryFailure("some replies were dropped")
+	}
+	if page.Warning != "" {
+		f.client.warnOnce("view", f.pattern, page.Warning)
 	}
 	if page.Reset {
 		f.replacement = map[string]*Message{}

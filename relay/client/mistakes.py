@@ -1,4 +1,4 @@
-"""Warns of subscriptions that succeed, but receive less than the application probably expects."""
+"""Warns of subscriptions and views that succeed, but receive less than the application probably expects."""
 
 from __future__ import annotations
 
@@ -33,6 +33,10 @@ class MistakeWarnings:
             f"since=0 replays nothing of {channel}, because its history is not available from the first event; use "
             "the argument last for the events that are still stored, or keep more with history in the channel's rule",
         )
+
+    def warn_of_empty_view(self, advice: str) -> None:
+        """Pass on the node's advice about a view whose channels no rule retains."""
+        self._warn_once("view", advice)
 
     def _warn_once(self, kind: str, text: str) -> None:
         if kind not in self._warned_kinds:

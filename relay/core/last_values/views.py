@@ -20,9 +20,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay import errors
 from relay.core.channel_access import SubscriptionGrant, is_denied, needs_deny_filter
+from relay.core.channels.pattern_gaps import can_match
 from relay.core.channels.recovery import FIRST_BYTES
 from relay.core.last_values.feeds import NO_SPACE, Feed, LastValueFeeds
 from relay.core.last_values.view_access import RevalidateToken, ViewAccess
+from relay.core.permissions import covers
 from relay.core.sessions.pacing import has_capacity
 from relay.core.sessions.session import buffered_bytes
 from relay.util.bounded_table import BoundedTable
@@ -32,8 +34,9 @@ from relay.wire.handshake import LastValuesEnd, LastValuesOptions, read, write
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
+    from relay.config import ChannelRule
     from relay.core.hub import Hub
     from relay.core.identity import Identity
     from relay.core.last_values.base import BaseLastValues, LastValueEntry
@@ -62,6 +65,22 @@ def continues_view(message: Message) -> bool:
 
 def _owner_of(session: Session) -> str:
     return session.identity.owner or session.id
+
+
+def _missing_rule_warning(rules: Iterable[ChannelRule], pattern: str) -> str:
+    """Return the advice for an empty view of ``pattern``, or "" if a rule retains any of its channels."""
+    remedy = f'add a rule to the node\'s configuration, as in channels: [{{pattern: "{pattern}", retained: true}}]'
+    for rule in rules:
+        is_retaining = rule.retained or (rule.history is not None and rule.history.retained)
+        if is_retaining and can_match(pattern, [rule.pattern]):
+            return ""
+        if covers(rule.pattern, pattern):  # No later rule applies to any of these channels.
+            remedy = "set retained: true in the first rule that matches them, in the node's configuration"
+            break
+    return (
+        f"the view of {pattern} is empty, and no rule retains the publications of its channels; {remedy}, "
+        "or publish with the flag retained"
+    )
 
 
 class Position(NamedTuple):
@@ -246,14 +265,17 @@ class View(TimerEntry):
         number = self._send_changes(seq, number, start)
 
         has_more = number < values.head
+        count = session.sent - sent_before
+        is_empty = position is None and not count and not has_more
         waited_s = self._hub.clock.seconds() - self._asked_s
         end = LastValuesEnd(
             cursor=self._issue_cursor(Position(number, start, not stale_reason, has_more)),
-            count=session.sent - sent_before,
+            count=count,
             reset=position is None,
             more=has_more,
             current_ms=0 if stale_reason else int((waited_s + WAIT_S + SLACK_S) * 1000),
             reason=stale_reason,
+            warning=_missing_rule_warning(self._hub.config.channels, self.feed.pattern) if is_empty else "",
         )
         session.send(write(kinds.REPLY, end, seq))
 

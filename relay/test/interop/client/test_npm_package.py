@@ -108,6 +108,10 @@ class PackageTests(SynchronousTestCase):
         self.project()
         for name in ("views.mjs", "module_tools.mjs"):
             shutil.copy(JS / name, self.folder)
-        config = {"auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]}, "limits": {"subscriptions_max": 3}}
+        config = {
+            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+            "channels": [{"pattern": "open.unruled.*"}, {"pattern": "open.**", "retained": True}],
+            "limits": {"subscriptions_max": 3},
+        }
         with running(config) as node:
             self.node("views.mjs", node.websocket, SECRET)

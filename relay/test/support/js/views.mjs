@@ -105,6 +105,14 @@ test("a view is not current after the device has slept", async (context) => {
   assert.equal(view.isCurrent, false);
 });
 
+test("an empty view whose channels no rule retains warns once", async () => {
+  await lastValuesView(client, "open.unruled.a");
+  await lastValuesView(client, "open.unruled.b");
+  const [[text], ...others] = warnings.splice(0);
+  assert.match(text, /view of open.unruled.a is empty.*retained: true/);
+  assert.deepEqual(others, []);
+});
+
 test("a view that cannot open is rejected with the cause", async () => {
   const signOut = () => Promise.reject(new SignedOut());
   await assert.rejects(lastValuesView(client, "private.a"), { code: ErrorCode.DENIED });
