@@ -24,11 +24,12 @@ import { Warnings } from "./relay-core-warnings.js";
 import {
   KINDS, RelayError, RequestError, SESSION_KIND_MIN, SignedOut, bodyOf, bytesOf, decodeMessage, describeThrown,
   encodeMessage, errorForCaller, errorFrame, fieldsOf, incoming, isObject, isTold, matches, resultOf, staleOf,
+  toSegment,
   unsendableFrame, valueOf,
 } from "./relay-form.js";
 import { Positions } from "./relay-positions.js";
 
-export { ErrorCode, RelayError, SignedOut, decodeMessage, encodeMessage, matches };
+export { ErrorCode, RelayError, SignedOut, decodeMessage, encodeMessage, matches, toSegment };
 
 /** The WebSocket URL, relative to this file. A node substitutes its own `websocket.path` when serving the file. */
 const WEBSOCKET = "./ws";

@@ -503,3 +503,8 @@ export function decodeMessage(text: string): Message;
 export function encodeMessage(message: Message): string;
 /** Returns whether `name` matches `pattern`, where `*` matches one segment and a final `**` one or more. */
 export function matches(pattern: string, name: string): boolean;
+/**
+ * Escapes `.`, `*`, `%` and control characters, so that `text` is one literal segment of a name, as `{user}` is in a
+ * permission. A leading `$` is not escaped, so do not use the result as the first segment.
+ */
+export function toSegment(text: string): string;

@@ -21,6 +21,7 @@ from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess, running
 from relay.test.tools.check_vectors import BROWSER_MODULE
+from relay.wire.names import to_segment
 
 
 class ErrorCodeTests(SynchronousTestCase):
@@ -36,6 +37,21 @@ class ErrorCodeTests(SynchronousTestCase):
     def test_names_are_declared(self):
         declared = re.findall(r"readonly ([A-Z_]+): (\d+);", BROWSER_MODULE.with_name("relay.d.ts").read_text("utf-8"))
         self.assertEqual({name: int(code) for name, code in declared}, self.expected)
+
+
+class SegmentTests(SynchronousTestCase):
+    def evaluate(self, expression):
+        script = f'import {{ toSegment }} from "{BROWSER_MODULE.as_uri()}"; console.log(JSON.stringify({expression}));'
+        command = [require("node"), "--input-type=module", "--eval", script]
+        return subprocess.run(command, capture_output=True, encoding="utf-8", timeout=WAIT_S, check=False)
+
+    def test_text_is_escaped_as_in_python(self):
+        texts = [*map(chr, range(0x120)), "", "ann.lee@acme.example", "**", "%2E", "\u2028\N{BICYCLE}"]
+        result = self.evaluate(f"{json.dumps(texts)}.map(toSegment)")
+        self.assertEqual(json.loads(result.stdout), [to_segment(text) for text in texts])
+
+    def test_missing_text_is_refused(self):
+        self.assertIn("toSegment needs a string, and got undefined", self.evaluate("toSegment(undefined)").stderr)
 
 
 class NoWebRtcTests(SynchronousTestCase):

@@ -16,6 +16,7 @@ from relay.test.support.doubts import DoubtCase, Page, definitions, node_down, s
 from relay.test.support.polling import until
 from relay.test.support.servers import browsers
 
+USER = "ann.lee@example.com"
 PAGE = "getting-started/one-page.md"
 WORDS_MAX = 1400
 API_KEY = "relay_" + "k" * 43
@@ -63,8 +64,8 @@ class ApplicationTests(DoubtCase):
         self.orders = "none"
         self.site.views = {
             "/": lambda: "<!doctype html>",
-            "/token": lambda: self.backend["login_token"]("ann"),
-            "/token/team": lambda: self.backend["room_token"]("ann", "team"),
+            "/token": lambda: self.backend["login_token"](USER),
+            "/token/team": lambda: self.backend["room_token"](USER, "team"),
             "/orders": lambda: self.orders,
         }
 
@@ -100,7 +101,7 @@ class ApplicationTests(DoubtCase):
             page.expect(line)
 
         self.orders = "shipped"
-        self.backend["place_order"]("ann", 17)
+        self.backend["place_order"](USER, 17)
         page.expect("orders live shipped")
 
         with node_down(self.node):
@@ -112,10 +113,10 @@ class ApplicationTests(DoubtCase):
         self.assertEqual(page.log.count("said earlier"), 1)
 
         del self.site.views["/token/team"]
-        self.backend["log_out"]("ann")
+        self.backend["log_out"](USER)
         page.expect("removed from the room")
         del self.site.views["/token"]
-        self.backend["log_out"]("ann")
+        self.backend["log_out"](USER)
         page.expect("signed out")
 
     def test_sensor_replaces_its_silent_connection(self):
