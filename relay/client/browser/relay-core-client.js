@@ -145,6 +145,7 @@ export class Client extends EventTarget {
     this._awaitsSeatFor = () => false; // So may the permission to publish to a channel.
     // event -> listener -> its options. An EventTarget does not reveal its listeners.
     this._listeners = new Map([["trouble", new Map()], ["recovered", new Map()]]);
+    this._observers = new Set();
     this.unreportedBytes = 0;
     this.onnetwork = () => this._changed();
     this.onpage = (event) => event.persisted && this._turned(event.type === "pagehide");
@@ -590,7 +591,19 @@ export class Client extends EventTarget {
     for (const [listener, options] of listeners) {
       if (options?.once || options?.signal?.aborted) listeners.delete(listener);
     }
+    for (const observer of [...this._observers]) {
+      if (this._observers.has(observer)) observer[event.type]?.(event.detail);
+    }
     return super.dispatchEvent(event);
+  }
+
+  /**
+   * Passes each event's detail to an add-on module's function of that name, until the returned function is called.
+   * These are not listeners, because a page can have any number of them, and Node.js takes eleven for a leak.
+   */
+  _observe(observer) {
+    this._observers.add(observer);
+    return () => this._observers.delete(observer);
   }
 
   /** Returns whether the program listens for `trouble`, or for `recovered`. */

@@ -46,7 +46,7 @@ async function nextReply(client, handle, latest, signal) {
 
   const waiting = new AbortController();
   const stopWaiting = () => waiting.abort();
-  client.addEventListener("away", stopWaiting);
+  const stopObserving = client._observe({ away: stopWaiting });
   signal?.addEventListener("abort", stopWaiting);
   try {
     const request = { op: "status", handle, version: latest.version };
@@ -56,7 +56,7 @@ async function nextReply(client, handle, latest, signal) {
     if (!isOutage && !waiting.signal.aborted) throw error;
     return unknown;
   } finally {
-    client.removeEventListener("away", stopWaiting);
+    stopObserving();
     signal?.removeEventListener("abort", stopWaiting);
   }
 }

@@ -103,13 +103,12 @@ class Query {
   }
 
   start() {
+    const observer = {};
     const on = (name, handle) => {
-      const listener = ({ detail }) => {
+      observer[name] = (detail) => {
         handle(detail);
         this.report();
       };
-      this.client.addEventListener(name, listener);
-      this.stopping.signal.addEventListener("abort", () => this.client.removeEventListener(name, listener));
     };
     on("open", () => this.subscribe());
     on("away", () => {
@@ -129,6 +128,7 @@ class Query {
       if (!this.watches.every((watch) => watch.isRecovering)) this.catchUp();
     });
     on("closed", () => this.ensureFirstLoad());
+    this.stopping.signal.addEventListener("abort", this.client._observe(observer));
 
     this.subscribe();
     if (this.client.state === "open") this.firstLoadTimer = setTimeout(() => this.ensureFirstLoad(), FIRST_LOAD_WAIT_MS);

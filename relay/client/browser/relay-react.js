@@ -130,7 +130,7 @@ function useChannel(channel, options, initial, start, variant) {
     const update = (changes) => active && setStored({ owner, state: (state = { ...state, ...changes }) });
     const { onEvent, onSubscribed, onPresence, onGap, onStop } = start(client, update);
     const onMember = () => subscription && onPresence?.(subscription);
-    const onRecovered = ({ detail }) => subscription && detail.channel === channel && !detail.recovered && onGap?.();
+    const onRecovered = (detail) => subscription && detail.channel === channel && !detail.recovered && onGap?.();
     const fetchToken = async () => {
       try {
         return await (active ? latest.current.token : token)(channel);
@@ -188,12 +188,12 @@ function useChannel(channel, options, initial, start, variant) {
     };
     onOptionsChanged.current = applyOptions;
     update({});
-    client.addEventListener("recovered", onRecovered);
+    const stopObserving = client._observe({ recovered: onRecovered });
     queueMicrotask(join);
     return () => {
       active = false;
       clearTimeout(timer);
-      client.removeEventListener("recovered", onRecovered);
+      stopObserving();
       onStop?.();
       leave();
     };

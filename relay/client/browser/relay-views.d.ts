@@ -26,7 +26,7 @@ export interface LastValuesViewOptions {
   token?: string | (() => string | Promise<string>);
   /** How long to wait for the values; by default, the client's `requestTimeoutMs`. It may be `Infinity`. */
   timeoutMs?: number;
-  /** Closes the view, or cancels the wait for its values. */
+  /** Closes the view, or cancels the wait for its values with an error whose `cause` is the signal's reason. */
   signal?: AbortSignal;
 }
 

@@ -21,12 +21,12 @@ from relay.util.ports import free_port
 
 
 class PackageTests(SynchronousTestCase):
-    def project(self):
+    def project(self, versions=npm.REACT_PROJECT):
         """Create a project that has the packed client installed."""
         self.folder = Path(tempfile.mkdtemp(prefix="relay-npm-"))
         self.addCleanup(shutil.rmtree, self.folder)
         (self.folder / "package.json").write_text('{"type": "module"}')
-        npm.install(self.folder, npm.REACT_PROJECT)
+        npm.install(self.folder, versions)
 
     def node(self, *arguments):
         result = subprocess.run(["node", *arguments], cwd=self.folder, capture_output=True, text=True, timeout=100)
@@ -105,7 +105,7 @@ class PackageTests(SynchronousTestCase):
             self.node("live_queries.mjs", node.websocket, SECRET, str(hook_port))
 
     def test_views_of_last_values(self):
-        self.project()
+        self.project(npm.REACT_PROJECT | npm.VUE)
         for name in ("views.mjs", "module_tools.mjs"):
             shutil.copy(JS / name, self.folder)
         config = {

@@ -520,6 +520,11 @@ test("a listener that throws is logged, and stops nothing", async () => {
   assert.equal(warnings.splice(0).length, 1);
 });
 
+test("Node.js takes no number of queries for a leak", async () => {
+  await Promise.all(Array.from({ length: 11 }, () => watchUntilLive(new Board())));
+  assert.deepEqual(warnings, []);
+});
+
 test("wrong arguments are refused", () => {
   const load = () => 1;
   assert.throws(() => live(Promise.resolve(client), "board.1", load), /await it/);

@@ -8,6 +8,7 @@ import { JSDOM } from "jsdom";
 import WebSocket from "ws";
 import { StrictMode, createElement as h } from "react";
 import { renderToString } from "react-dom/server";
+import { ref } from "vue";
 import { Client, ErrorCode, SignedOut, connect } from "relay-messaging";
 import { RelayProvider, useLastValues, useRelay } from "relay-messaging/react";
 import { lastValuesView } from "relay-messaging/views";
@@ -119,6 +120,30 @@ test("a view that cannot open is rejected with the cause", async () => {
   await assert.rejects(lastValuesView(client, "private.a", null, { token: signOut }), SignedOut);
   await assert.rejects(lastValuesView(client, "open.a", null, { signal: AbortSignal.abort() }), { code: ErrorCode.CANCELLED });
   await assert.rejects(lastValuesView(new Client({ url }), "open.a", null, { timeoutMs: 1 }), /in time: .* not connected/);
+});
+
+test("a cancelled view has the signal's reason as its cause", async () => {
+  const cause = new Error("the user has left");
+  await assert.rejects(lastValuesView(client, "open.a", null, { signal: AbortSignal.abort(cause) }), { cause });
+  const waiting = new AbortController();
+  const opening = lastValuesView(client, "open.a", null, { signal: waiting.signal });
+  waiting.abort(cause);
+  await assert.rejects(opening, { code: ErrorCode.CANCELLED, cause });
+});
+
+test("a view works in Vue's ref", async () => {
+  await retain("open.vue", 1);
+  const view = ref(await lastValuesView(client, "open.vue")).value;
+  assert.deepEqual([view.isCurrent, view.get("open.vue").value, [...view].length], [true, 1, 1]);
+  view.close();
+  assert.equal(view.isCurrent, false);
+});
+
+test("Node.js takes no number of views for a leak", async () => {
+  const waiting = new Client({ url });
+  const views = Array.from({ length: 11 }, () => lastValuesView(waiting, "open.a", null, { timeoutMs: 1 }));
+  await Promise.allSettled(views);
+  assert.deepEqual(warnings, []);
 });
 
 test("wrong arguments are refused", async () => {

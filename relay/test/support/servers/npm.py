@@ -23,16 +23,20 @@ PYRIGHT: Final = {"pyright": "1.1.414"}
 REACT: Final = {"react": "19.3.1", "react-dom": "19.3.1", "@types/react": "19.3.5", "@types/react-dom": "19.3.0"}
 TYPESCRIPT: Final = {"typescript": "7.1.2"}
 VITE: Final = {"vite": "8.4.6"}
+VUE: Final = {"vue": "3.5.49"}
 WAMPY: Final = {"wampy": "8.0.2"}
 REACT_PROJECT: Final = REACT | TYPESCRIPT | {"jsdom": "31.3.0", "ws": "8.23.4", "@types/ws": "8.18.2"}
 """What it takes to compile a React page, and to run it in Node.js."""
-FRAMEWORKS: Final = REACT | {
-    "@tanstack/query-core": "5.109.2",
-    "esbuild": "0.28.2",
-    "htmx.org": "4.0.2",
-    "svelte": "5.66.0",
-    "vue": "3.5.49",
-}
+FRAMEWORKS: Final = (
+    REACT
+    | VUE
+    | {
+        "@tanstack/query-core": "5.109.2",
+        "esbuild": "0.28.2",
+        "htmx.org": "4.0.2",
+        "svelte": "5.66.0",
+    }
+)
 """What it takes to bundle the recipes for live queries."""
 
 CLIENT: Final = PACKAGE / "client" / "browser"
