@@ -12,6 +12,11 @@ export { RelayProvider, useConnection, useHistory, usePresence, useRelay, useSub
 
 const UNKNOWN_JOB = { state: "unknown", progress: null, result: null, deliveries: 0, ended: false };
 
+function unfollowed(followed) {
+  if (!followed || followed.status.ended) return followed;
+  return { ...followed, status: { ...followed.status, state: "unknown" } };
+}
+
 export function useJob(handle) {
   const { client, status: connection } = useConnection();
   // The states are tagged with this object, so that no render shows one job's status under another's handle.
@@ -33,7 +38,10 @@ export function useJob(handle) {
         if (!signal.aborted) setFollowed({ owner, status: { ...status, state: "unknown" }, error });
       }
     });
-    return () => following.abort();
+    return () => {
+      following.abort();
+      setFollowed(unfollowed); // <Activity> ends the effect but keeps the state, and may show it again at any time.
+    };
   }, [owner, isConnecting]);
 
   const cancel = useCallback(async () => {

@@ -2,7 +2,7 @@
 
 "use client";
 
-import { useEffect, useMemo, useRef, useSyncExternalStore } from "react";
+import { useCallback, useEffect, useMemo, useRef, useSyncExternalStore } from "react";
 import { live } from "./relay-live.js";
 import { useRelay } from "./relay-react.js";
 
@@ -33,6 +33,13 @@ export function useLive(channels, load, dependencies = [], { token, pauseMs, ...
     if (query.get().error) query.refresh();
   }, [fixedToken]);
 
-  const state = useSyncExternalStore(query.subscribe, query.get, query.get);
+  const subscribe = useCallback((onChange) => {
+    const unsubscribe = query.subscribe(onChange);
+    return () => {
+      unsubscribe();
+      onChange(); // The query is stale now. <Activity> would otherwise show the live render again before it subscribes.
+    };
+  }, [query]);
+  const state = useSyncExternalStore(subscribe, query.get, query.get);
   return { ...state, refresh: query.refresh };
 }

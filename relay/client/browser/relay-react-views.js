@@ -8,6 +8,11 @@ import { lastValuesView } from "./relay-views.js";
 
 const LOADING = { values: new Map(), status: "loading", staleReason: "", error: undefined };
 
+function withoutView(stored) {
+  if (stored?.state.status !== "live") return stored;
+  return { ...stored, state: { ...stored.state, status: "stale", staleReason: "the component has been hidden" } };
+}
+
 export function useLastValues(pattern, { token, ...others } = {}) {
   const client = useRelay();
   const latestToken = useRef(token);
@@ -45,7 +50,10 @@ export function useLastValues(pattern, { token, ...others } = {}) {
         if (!signal.aborted) setStored({ owner, sentToken, state: { ...LOADING, error } });
       }
     });
-    return () => closing.abort();
+    return () => {
+      closing.abort();
+      setStored(withoutView); // <Activity> ends the effect but keeps the state, and may show it again at any time.
+    };
   }, [owner, attempt]);
 
   // A new token may be accepted where the previous one was not.

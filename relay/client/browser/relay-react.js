@@ -71,6 +71,7 @@ export function RelayProvider({ children, ...options }) {
     queueMicrotask(() => active && client.connect().catch((error) => client.state === "new" && report("closed", error)));
     return () => {
       active = false;
+      setReported(null); // <Activity> ends the effect but keeps the state, and may show it again at any time.
       if (client.state !== "new") client.close();
     };
   }, [client]);
@@ -192,6 +193,7 @@ function useChannel(channel, options, initial, start, variant) {
     queueMicrotask(join);
     return () => {
       active = false;
+      setStored(null); // <Activity> would otherwise show this state again, as if it were still subscribed.
       clearTimeout(timer);
       stopObserving();
       onStop?.();

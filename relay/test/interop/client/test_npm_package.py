@@ -85,6 +85,14 @@ class PackageTests(SynchronousTestCase):
         with running({"channels": channels}) as node:
             self.node("react_streams.mjs", node.websocket)
 
+    def test_hooks_come_back_from_activity_without_calling_old_data_current(self):
+        self.project()
+        for name in ("react_activity.mjs", "module_tools.mjs"):
+            shutil.copy(JS / name, self.folder)
+        channels = [{"pattern": "door", "retained": True}, {"pattern": "board", "history": {}}]
+        with running({"channels": channels}) as node:
+            self.node("react_activity.mjs", node.websocket)
+
     def test_live_queries(self):
         self.project()
         for name in ("live_queries.mjs", "module_tools.mjs"):
