@@ -20,6 +20,11 @@ export interface LiveOptions {
   token?: string | ((channel: string) => string | Promise<string>);
   /** The pause between two loads, by default about 250 ms. After a slower load, it is as long as that load took. */
   pauseMs?: number;
+  /**
+   * The longest time from one load to the next, by default five minutes. It bounds how long a change that nobody has
+   * announced stays hidden. It may be `Infinity`.
+   */
+  reloadMs?: number;
 }
 
 /** A store that follows Svelte's contract. It subscribes and loads only while it has listeners. */

@@ -15,6 +15,9 @@ const JITTER = 0.2;
 /** After an outage, a load waits for a random part of this many pauses, so that pages do not all load at once. */
 const SPREAD_PAUSES = 8;
 const BACKOFF_MS_MIN = 50;
+/** The longest time without a load. It bounds the harm of a change that nobody announces, such as a restored table. */
+const RELOAD_MS = 300_000;
+const TIMER_MS_MAX = 2 ** 31 - 1;
 const LOAD_TIMEOUT_MS = 30_000;
 /** How long the first load waits for the subscriptions of a connected client, which saves a second load. */
 const FIRST_LOAD_WAIT_MS = 500;
@@ -28,9 +31,10 @@ const DEADLINE = 33;
 const CONNECTION_CLOSED = 44;
 
 /** Returns a store of `{value, status, error}`, which works while it has subscribers. */
-export function live(client, channels, load, { token, pauseMs = PAUSE_MS, ...others } = {}) {
+export function live(client, channels, load, options = {}) {
+  const { token, pauseMs = PAUSE_MS, reloadMs = RELOAD_MS, ...others } = options;
   const names = [...new Set([channels].flat())];
-  checkArguments(client, names, load, pauseMs);
+  checkArguments(client, names, load, { pauseMs, reloadMs });
   client._warnings.checkOptions("live", others);
 
   const subscribers = new Set();
@@ -53,7 +57,7 @@ export function live(client, channels, load, { token, pauseMs = PAUSE_MS, ...oth
     listener(state);
     const subscriber = { listener }; // The same function may subscribe twice.
     subscribers.add(subscriber);
-    query ??= new Query(client, names, load, { token, pauseMs }, state, setState);
+    query ??= new Query(client, names, load, { token, pauseMs, reloadMs }, state, setState);
     return () => {
       if (!subscribers.delete(subscriber) || subscribers.size) return;
       query.stop();
@@ -65,7 +69,7 @@ export function live(client, channels, load, { token, pauseMs = PAUSE_MS, ...oth
   return { subscribe, get: () => state, refresh: () => query?.refresh() };
 }
 
-function checkArguments(client, channels, load, pauseMs) {
+function checkArguments(client, channels, load, { pauseMs, reloadMs }) {
   if (!client?.subscriptions) {
     throw new TypeError("live: the first argument must be a Client; if it comes from connect(), await it");
   }
@@ -76,11 +80,12 @@ function checkArguments(client, channels, load, pauseMs) {
   if (pattern) throw new TypeError(`live: ${pattern} is a pattern, which has no history; list the channels by name`);
   if (typeof load !== "function") throw new TypeError("live: load must be a function that returns the current value");
   if (!(Number.isFinite(pauseMs) && pauseMs >= 0)) throw new TypeError("live: pauseMs must be a number of at least 0");
+  if (!(reloadMs > 0)) throw new TypeError("live: reloadMs must be a positive number, or Infinity");
 }
 
 /** The work of a store while it has subscribers. It decides when a load is needed, and what the status is. */
 class Query {
-  constructor(client, channels, load, { token, pauseMs }, state, setState) {
+  constructor(client, channels, load, { token, pauseMs, reloadMs }, state, setState) {
     this.client = client;
     this.setState = setState;
     this.value = state.value;
@@ -91,6 +96,8 @@ class Query {
     this.coveredGapCount = 0; // What that count was when the latest successful load began.
     this.hasSeenOutage = client.state === "away";
     this.firstLoadTimer = undefined;
+    this.reloadMs = reloadMs;
+    this.reloadTimer = undefined;
     this.stopping = new AbortController();
     this.watches = channels.map((channel) => new ChannelWatch(this, channel, token));
     this.scheduler = new LoadScheduler(() => this.loadOnce(load), pauseMs);
@@ -138,6 +145,7 @@ class Query {
   stop() {
     this.stopping.abort();
     clearTimeout(this.firstLoadTimer);
+    clearTimeout(this.reloadTimer);
     this.scheduler.stop();
     for (const watch of this.watches) watch.unsubscribe();
   }
@@ -185,17 +193,27 @@ class Query {
   async loadOnce(load) {
     const { gapCount } = this;
     let mustRetry = false;
+    clearTimeout(this.reloadTimer);
     try {
       this.value = await loadWithDeadline(load, this.stopping.signal);
       this.hasValue = true;
       this.coveredGapCount = gapCount;
       this.loadError = undefined;
+      this.scheduleReload();
     } catch (error) {
       this.loadError = error instanceof Error ? error : new Error("the load failed", { cause: error });
       mustRetry = !(error instanceof SignedOut);
     }
     this.report();
     return mustRetry;
+  }
+
+  /** Loads again even if nothing is announced. Each page does so a little early, so that they drift apart. */
+  scheduleReload() {
+    if (this.isStopped || this.reloadMs === Infinity) return;
+    const reload = () => this.client.state === "closed" || this.scheduler.request();
+    this.reloadTimer = setTimeout(reload, Math.min(this.reloadMs, TIMER_MS_MAX) * (1 - JITTER * Math.random()));
+    this.reloadTimer.unref?.(); // A program in Node.js must be able to end once it has closed its client.
   }
 
   report() {

@@ -9,7 +9,7 @@ import { useRelay } from "./relay-react.js";
 const LOADING = { value: undefined, status: "loading", error: undefined };
 const IDLE_QUERY = { subscribe: () => () => {}, get: () => LOADING, refresh: () => {} };
 
-export function useLive(channels, load, dependencies = [], { token, pauseMs, ...others } = {}) {
+export function useLive(channels, load, dependencies = [], { token, pauseMs, reloadMs, ...others } = {}) {
   const client = useRelay();
   const latest = useRef({ load, token });
   useEffect(() => {
@@ -24,8 +24,9 @@ export function useLive(channels, load, dependencies = [], { token, pauseMs, ...
       const source = latest.current.token;
       return typeof source === "function" ? source(channel) : source;
     };
-    return live(client, channels, (context) => latest.current.load(context), { token: token && latestToken, pauseMs });
-  }, [client, JSON.stringify(channels), Boolean(token), pauseMs, ...dependencies]);
+    const options = { token: token && latestToken, pauseMs, reloadMs };
+    return live(client, channels, (context) => latest.current.load(context), options);
+  }, [client, JSON.stringify(channels), Boolean(token), pauseMs, reloadMs, ...dependencies]);
 
   // A new token may be accepted where the previous one was not.
   const fixedToken = typeof token === "string" ? token : undefined;

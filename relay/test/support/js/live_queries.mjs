@@ -235,6 +235,49 @@ test("a load that hangs is aborted and retried, and its late result is ignored",
   assert.deepEqual([signal.reason.code, query.get().value], [ErrorCode.DEADLINE, 1]);
 });
 
+test("a change that nobody announces is shown by the periodic load, and the status stays live", async () => {
+  const board = new Board();
+  const query = await watchUntilLive(board, { reloadMs: 20 });
+  const stateCount = query.states.length;
+  for (const version of [1, 2]) {
+    board.version = version;
+    await shows(query, "live", version);
+  }
+  assert.deepEqual(query.states.slice(stateCount).map(({ status }) => status), ["live", "live"]);
+});
+
+test("by default, the periodic load is due in four to five minutes, and each load postpones it", async (context) => {
+  const [timers, cleared] = ["setTimeout", "clearTimeout"].map((name) => context.mock.method(globalThis, name));
+  const pending = () => timers.mock.calls.filter(({ arguments: [, delayMs], result }) => (
+    delayMs >= 240_000 && delayMs <= 300_000 && !cleared.mock.calls.some((call) => call.arguments[0] === result)));
+  const board = new Board();
+  const query = await watchUntilLive(board);
+  await board.write();
+  await shows(query, "live", 1);
+  assert.equal(pending().length, 1);
+  query.stop();
+  assert.equal(pending().length, 0);
+});
+
+for (const reloadMs of [Infinity, 2 ** 32]) {
+  test(`a reloadMs of ${reloadMs} causes no load`, async () => {
+    const board = new Board();
+    await watchUntilLive(board, { reloadMs });
+    const loadCount = board.loads.length;
+    await sleep(SETTLE_MS);
+    assert.equal(board.loads.length, loadCount);
+  });
+}
+
+test("the periodic load ends with the client", async () => {
+  const board = new Board();
+  await watchUntilLive(board, { reloadMs: 10 });
+  client.close();
+  const loadCount = board.loads.length;
+  await sleep(SETTLE_MS);
+  assert.ok(board.loads.length <= loadCount + 1); // One may have been due already.
+});
+
 // --- outages ---------------------------------------------------------------------------------------------------------
 
 test("the first load does not wait for a connection, and a second follows the subscription", async () => {
@@ -533,6 +576,7 @@ test("wrong arguments are refused", () => {
   assert.throws(() => live(client, "board.*", load), /is a pattern/);
   assert.throws(() => live(client, "board.1", "/cards"), /must be a function/);
   assert.throws(() => live(client, "board.1", load, { pauseMs: NaN }), /pauseMs/);
+  assert.throws(() => live(client, "board.1", load, { reloadMs: 0 }), /reloadMs/);
 });
 
 // --- React -----------------------------------------------------------------------------------------------------------
@@ -561,6 +605,14 @@ test("useLive follows its channel, and never shows the value of earlier dependen
   view.render("b");
   await shows(view, "live", "b:1");
   assert.ok(view.renders.every(({ argument, value }) => value === undefined || value.startsWith(argument)));
+});
+
+test("useLive loads periodically", async () => {
+  const board = new Board();
+  const view = mount(() => useLive(board.channel, board.load, [], { pauseMs: PAUSE_MS, reloadMs: 20 }));
+  await shows(view, "live", 0);
+  board.version = 1;
+  await shows(view, "live", 1);
 });
 
 test("useLive loads nothing without a channel", async () => {
