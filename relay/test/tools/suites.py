@@ -190,6 +190,8 @@ WEEKLY_PARTS = frozenset(
         "test_production_hosts.HostTests.test_deleted_package_may_not_hide_a_new_module",
         "test_redis_rejoin.RejoinTests.test_cluster_and_workers",
         "test_secret_change.SecretChangeTests",
+        # The same with the newest releases of libraries, instead of the pinned ones:
+        "test_live_queries.GuideTests.test_recipes_with_the_newest_libraries",
         # Further uses of the installed wheel:
         "test_packaging.DemoTests",
         "test_packaging.TypeCheckingTests",

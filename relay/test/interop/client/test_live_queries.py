@@ -9,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.backend import Backend, Outbox
 from relay.test.support.doubts import sample_with
 from relay.test.support.polling import wait_until
+from relay.test.support.servers import npm
 from relay.test.support.servers.board_site import GUIDE, BoardSite
 from relay.test.support.servers.browsers import Tab
 from relay.test.support.servers.cluster_processes import ClusterProcesses
@@ -59,15 +60,20 @@ class GuideTests(SynchronousTestCase):
         self.check_writes()
         self.check_crash_of_all_nodes()
 
+    def test_recipes_with_the_newest_libraries(self):
+        self.start_site([NodeProcess()], npm.newest(npm.FRAMEWORKS))
+        self.check_writes()
+        self.check_failing_view()
+
     def closed_later(self, resource):
         self.addCleanup(resource.close)
         return resource
 
-    def start_site(self, nodes):
+    def start_site(self, nodes, libraries=npm.FRAMEWORKS):
         self.nodes = [self.closed_later(node) for node in nodes]
         postgres = self.closed_later(PostgresProcess()).start()
         self.database = self.closed_later(postgres.connect())
-        self.site = self.closed_later(BoardSite(postgres))
+        self.site = self.closed_later(BoardSite(postgres, libraries))
         self.site.start(nodes, API_KEY)
         self.database.execute("INSERT INTO boards_board VALUES (7), (8)")
         self.database.execute("INSERT INTO boards_card (board_id, votes) VALUES (7, 0), (7, 0)")

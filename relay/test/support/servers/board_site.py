@@ -138,9 +138,10 @@ class BoardSite(ServerProcess):
         failing: A file that makes the view fail while it exists.
     """
 
-    def __init__(self, postgres):
+    def __init__(self, postgres, libraries):
         super().__init__("django")
         self._postgres = postgres
+        self._libraries = libraries
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
         self.failing = self.folder / "failing"
@@ -170,7 +171,7 @@ class BoardSite(ServerProcess):
 
     def _build_recipes(self, nodes):
         self._write("package.json", '{"type": "module"}')
-        npm.install(self.folder, npm.FRAMEWORKS)
+        npm.install(self.folder, self._libraries)
         vue_import, _, vue_body = _sample("shallowRef").partition("\n")
         self._write("common.js", _COMMON.replace("URLS", json.dumps([node.websocket for node in nodes])))
         self._write("react.jsx", _IMPORTS + _sample("useLive") + _REACT)

@@ -27,16 +27,14 @@ VUE: Final = {"vue": "3.5.49"}
 WAMPY: Final = {"wampy": "8.0.2"}
 REACT_PROJECT: Final = REACT | TYPESCRIPT | {"jsdom": "31.3.0", "ws": "8.23.4", "@types/ws": "8.18.2"}
 """What it takes to compile a React page, and to run it in Node.js."""
-FRAMEWORKS: Final = (
-    REACT
-    | VUE
-    | {
-        "@tanstack/query-core": "5.109.2",
-        "esbuild": "0.28.2",
-        "htmx.org": "4.0.2",
-        "svelte": "5.66.0",
-    }
-)
+FRAMEWORKS: Final = {
+    **REACT,
+    **VUE,
+    "@tanstack/query-core": "5.109.2",
+    "esbuild": "0.28.2",
+    "htmx.org": "4.0.2",
+    "svelte": "5.66.0",
+}
 """What it takes to bundle the recipes for live queries."""
 
 CLIENT: Final = PACKAGE / "client" / "browser"
@@ -57,6 +55,12 @@ def packages(versions: dict[str, str]) -> Path:
             _npm(folder, "install")
             marker.touch()
     return folder / "node_modules"
+
+
+def newest(versions: dict[str, str]) -> dict[str, str]:
+    """Return the same packages, each with the release that ``npm install`` gives a user today."""
+    require("npm")
+    return {name: _npm(CLIENT, "view", name, "dist-tags.latest").strip() for name in versions}
 
 
 def install(project: Path, versions: dict[str, str]) -> None:
