@@ -325,12 +325,13 @@ def _to_record(message: Any) -> BrokerRecord:
     except UnicodeDecodeError, SystemError:  # a header name is not UTF-8, and the library then returns none
         headers = {}
     key = (message.key() or b"").decode("utf-8", "backslashreplace")
+    _, timestamp_ms = message.timestamp()  # Offsets are used again if the topic is recreated, or its log is cut back.
     return BrokerRecord(
         topic,
         message.value() or b"",
         key,
         headers,
-        id=f"{topic}/{partition}/{offset}",
+        id=f"{topic}/{partition}/{offset}/{timestamp_ms}",
         ack_handle=(topic, partition, offset),
     )
 

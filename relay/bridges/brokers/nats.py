@@ -181,10 +181,11 @@ class Reader:
         if message.reply.startswith("$JS.ACK."):
             # $JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.consumer's.time.pending[.token]
             words = message.reply.split(".")
-            stream, _, _, sequence = words[2:6] if len(words) == 9 else words[4:8]
+            stream, _, _, sequence, _, time_ns = words[2:8] if len(words) == 9 else words[4:10]
             self._pull_remaining = max(0, self._pull_remaining - 1)
             self._unacknowledged.add(message.reply)
-            self._on_message(message, f"{stream}/{sequence}")
+            # Sequence numbers are used again if the stream is recreated or restored.
+            self._on_message(message, f"{stream}/{sequence}/{time_ns}")
         elif message.status.startswith(NO_MESSAGES_STATUSES):
             self._pull_remaining = 0
             self._receive_buffer.wake()
