@@ -208,6 +208,12 @@ class Remove(Member, frozen=True, kw_only=True):
 
     session: Annotated[str, field(3, "only the session with this id; no token is revoked then")] = ""
     keep_tokens: Annotated[bool, field(4, "let the user return with an earlier subscription token")] = False
+    issuer_time_us: Annotated[
+        int, field(5, "the Unix time in µs of the tokens' issuer; 0: the node's time", ge=0, le=WHOLE_MAX)
+    ] = 0
+    delay_us: Annotated[
+        int, field(6, "with `issuer_time_us`: how long the request has waited since, in µs", ge=0, le=WHOLE_MAX)
+    ] = 0
 
 
 class Removed(FromNodes, frozen=True, kw_only=True):

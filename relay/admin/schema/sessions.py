@@ -246,6 +246,9 @@ class RevokeToken(Request, frozen=True, kw_only=True):
         str, field(5, "only in this realm; empty: in every realm that the caller may use", max_length=TEXT_LETTERS_MAX)
     ] = ""
     everybody: Annotated[bool, field(6, "all tokens issued so far, as after a restore of Redis")] = False
+    delay_us: Annotated[
+        int, field(7, "with `issuer_time_us`: how long the request has waited since, in µs", ge=0, le=WHOLE_MAX)
+    ] = 0
 
     def redacted(self) -> RevokeToken:
         """Mask a whole token that was given in place of its ID."""
