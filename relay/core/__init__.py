@@ -39,6 +39,7 @@ Modules:
     lifecycle_subjects            whether what a webhook has announced is still present
     outbox_store                  where undelivered events of webhooks and sinks are kept
     outbox_confirmation           delays an acknowledgement until those outboxes have stored the message
+    outbox_progress               tells clients when the rows of a PostgreSQL outbox wait
     metrics, system_topics        counters, and MQTT's ``$SYS`` topics
     losses                        reports the accepted messages that the node drops
     overload                      what the node has shed or refused, for operators

@@ -3,6 +3,8 @@
 A handle is the text ``KEY:OFFSET:QUEUE``. The sender chooses the key, and puts only its digest into the job's metadata.
 Whoever sees the job, such as a consumer or a subscriber to dead letters, therefore cannot derive the handle. The key
 has the form of an API key, so that ``relay.util.redaction`` masks it in logs and traces.
+
+A job in an outbox has no offset yet, so its handle has a *ticket* instead: ``FIRST_TICKET`` plus the Unix time in ms.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ WAIT_S_MAX: Final = 3.0
 """The longest time for which a request for a status waits for a change. It is below every default timeout."""
 POLL_S: Final = 1.0
 """The shortest time between a follower's requests while it learns nothing new."""
+FIRST_TICKET: Final = 8_000_000_000_000_000
+"""No offset is as large, and every ticket is still exact as a floating-point number."""
 
 _KEY_CHARS: Final = 43
 _HANDLE: Final = re.compile(rf"(relay_[0-9A-F]{{{_KEY_CHARS}}}):([1-9][0-9]{{0,17}}):([^$].*)")

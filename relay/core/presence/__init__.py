@@ -6,5 +6,6 @@ handover  one grace period across workers and nodes
 counts    counting the distinct users in a channel
 matches   listing the occupied channels that match a pattern
 batches   sending the joins and leaves of large channels in batches
+connected whether a user has a connection in any process
 users     users' online status and last-seen times
 """

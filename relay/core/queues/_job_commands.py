@@ -10,6 +10,8 @@ workers         after_worker, limit                  lists the consumers
 status          offset, key_digest, version, wait_s  tells the status of the job with this handle
 changes         version (an epoch), after, wait_s    lists the idle jobs that may have changed
 cancel_tracked  offset, key_digest, running          cancels the job with this handle
+cancel_sent     offset, key_digest, running          the same, for an outbox that has no row for the job
+cancel_unsent   offset, key_digest, running          the same, for an outbox that is about to drop the job's row
 purge_results                                        deletes the records of how tracked jobs have ended
 
 The admin API or ``tracking.requests`` has validated the values. Clients cannot send these commands.
@@ -29,9 +31,10 @@ from relay.core.queues._job_changes import cancel_job, run_job_now
 from relay.core.queues._job_listing import find_jobs, list_workers, load_item, show_job
 from relay.core.queues.tracking.followers import LogPosition
 from relay.core.queues.tracking.labels import handle_digest_of
-from relay.core.queues.tracking.status import TrackedJob
+from relay.core.queues.tracking.status import Status, TrackedJob, describe_missing
 from relay.wire import kinds
 from relay.wire.handshake import read, write
+from relay.wire.job_tracking import FIRST_TICKET
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -44,7 +47,14 @@ log = Logger()
 
 Result = dict[str, Any]
 
-CHANGES: Final = ("cancel", "cancel_tracked", "run")
+CHANGES: Final = ("cancel", "cancel_tracked", "cancel_sent", "cancel_unsent", "run")
+TICKET_CANCELLATIONS: Final = ("cancel_tracked", "cancel_sent", "cancel_unsent")
+TICKET_POLL_S: Final = 0.2
+"""How often a request looks for a job whose row is still in an outbox."""
+CANCEL_WAIT_S: Final = 1.0
+"""How long a cancellation waits for such a job."""
+COMMIT_S_MAX: Final = 60.0
+"""For this long after a row was written, its transaction is assumed to be open if the job is nowhere to be found."""
 
 
 class JobCommand(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -76,6 +86,8 @@ class JobCommands:
             "job": self._show,
             "cancel": self._cancel,
             "cancel_tracked": self._cancel_tracked,
+            "cancel_sent": self._cancel_tracked,
+            "cancel_unsent": self._cancel_tracked,
             "run": lambda queue, command: run_job_now(queue, command.offset),
             "workers": self._list_workers,
         }
@@ -103,6 +115,8 @@ class JobCommands:
         try:
             if command.op == "status":
                 return await self._show_status(realm, name, command)
+            if command.op in TICKET_CANCELLATIONS and command.offset >= FIRST_TICKET:
+                return write(kinds.REPLY, await self._cancel_by_ticket(realm, name, command))
             return write(kinds.REPLY, await self._run(realm, name, command))
         except errors.RelayError:
             raise
@@ -112,6 +126,9 @@ class JobCommands:
 
     async def _show_status(self, realm: str, name: str, command: JobCommand) -> Message:
         assert command.key_digest
+        if command.offset >= FIRST_TICKET:
+            return write(kinds.REPLY, (await self._status_by_ticket(realm, name, command)).reply)
+
         job = TrackedJob(self._registry, realm, name, command.offset, command.key_digest)
         status = await job.next_status(command.version, command.wait_s)
         if status.moved_to:
@@ -123,6 +140,56 @@ class JobCommands:
             # Nodes of every version pass only the body on to the follower.
             reply.fields = {kinds.EPOCH: status.position.epoch, kinds.OFFSET: status.position.offset}
         return reply
+
+    async def _status_by_ticket(self, realm: str, name: str, command: JobCommand) -> Status:
+        assert command.key_digest
+        clock = self._hub.clock
+        deadline_s = clock.seconds() + command.wait_s
+        unsent = describe_missing(may_arrive=True)
+        wait_s = command.wait_s if command.version == unsent.reply["version"] else 0.0
+        number, may_arrive = await self._wait_for_job(realm, name, command, wait_s)
+        if not number:
+            return describe_missing(may_arrive=may_arrive)
+        job = TrackedJob(self._registry, realm, name, number, command.key_digest)
+        return await job.next_status(command.version, max(0.0, deadline_s - clock.seconds()))
+
+    async def _wait_for_job(self, realm: str, name: str, command: JobCommand, wait_s: float) -> tuple[int, bool]:
+        """Return the number of the job with a ticket, or else 0 and whether an outbox may still send it."""
+        assert command.key_digest
+        tickets = self._registry.tickets
+        clock = self._hub.clock
+        deadline_s = clock.seconds() + wait_s
+        number = await tickets.find(realm, name, command.key_digest)
+
+        age_ms = self._registry.now_ms() - (command.offset - FIRST_TICKET)
+        if not number and age_ms > COMMIT_S_MAX * 1000:
+            has_no_row = await self._hub.outbox_progress.confirm_no_row(realm, command.key_digest)
+            number = await tickets.find(realm, name, command.key_digest)  # The row may just have been sent.
+            if has_no_row:
+                return number, False
+
+        while not number and clock.seconds() < deadline_s:
+            await self._hub.wheel.sleep(min(TICKET_POLL_S, deadline_s - clock.seconds()))
+            number = await tickets.find(realm, name, command.key_digest)
+        return number, True
+
+    async def _cancel_by_ticket(self, realm: str, name: str, command: JobCommand) -> Result:
+        assert command.key_digest
+        if command.op == "cancel_tracked":
+            number, may_arrive = await self._wait_for_job(realm, name, command, CANCEL_WAIT_S)
+            if not number and may_arrive:
+                raise errors.Unavailable(
+                    "the job has not left its outbox yet; try again later, or cancel it with Outbox.cancel_job"
+                )
+        else:
+            number = await self._registry.tickets.find(realm, name, command.key_digest)
+
+        if not number and command.op == "cancel_unsent":
+            await self._registry.tickets.record_cancellation(realm, name, command.offset, command.key_digest)
+            return {"outcome": "cancelled"}
+        if not 0 < number < FIRST_TICKET:
+            return {"outcome": "gone"}
+        return await self._run(realm, name, msgspec.structs.replace(command, offset=number))
 
     async def _run(self, realm: str, name: str, command: JobCommand) -> Result:
         if command.op == "changes":

@@ -35,6 +35,7 @@ from relay.core.queues.settlement import SettlementHandler
 from relay.core.queues.shares import Stored, take_share
 from relay.core.queues.tracking.ends import JobEnds
 from relay.core.queues.tracking.followers import Followers
+from relay.core.queues.tracking.tickets import Tickets
 from relay.core.queues.window import OVERHEAD_BYTES, MemoryUsage
 from relay.interfaces.records import ACKED, END_LOG_PREFIX, RETRY, QueuePut, QueueSettlement, QueueState
 from relay.util.iteration_end import next_iteration_scheduler
@@ -106,6 +107,7 @@ class QueueRegistry:
         self.settlement_handler = SettlementHandler(self)
         self.crash_guard = CrashGuard(self)
         self.job_ends = JobEnds(self)
+        self.tickets = Tickets(self)
         self.followers = Followers(hub)
         self.freshness: Freshness | None = None
         self.holders: JobHolders | None = None

@@ -72,6 +72,7 @@ class QueueFailover:
             for consumer in self._queues.hosted.forget(queue):
                 consumer.session.send(Message(kinds.UNCONSUME, consumer.name))
         self._queues.registry.job_ends.forget(theirs)
+        self._queues.registry.tickets.forget(theirs)
         self._queues.registry.followers.notify_queues(theirs)
         self._host.handed_over()
 

@@ -8,6 +8,7 @@
     ends         stores how they ended, and finds those records again
     recent_ends  remembers the latest of those records
     renumbering  adds records that lead to the new numbers of jobs after a move
+    tickets      finds the jobs whose handles an outbox has made before they had a number
     refusals     reports a problem while those records have no room
     messages     keeps the message that a handler has left for the followers of a dead letter
     status       works out the status of one job

@@ -223,6 +223,11 @@ class TrackedJob:
         return handle_digest_of(self.name, frame) == self.digest
 
 
+def describe_missing(*, may_arrive: bool) -> Status:
+    """Return the status of a job that its queue does not have."""
+    return _describe("waiting" if may_arrive else "gone")
+
+
 def _describe_stored(queue: Queue, item: QueueItem, now_ms: int) -> Status:
     state = state_of(queue, item, now_ms)
     status = _describe(state, item.deliveries + refunds_of(item))
