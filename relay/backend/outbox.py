@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import secrets
+import time
 from collections.abc import Awaitable
 from datetime import datetime
 from typing import Any, Final
@@ -12,12 +14,13 @@ from relay.backend._drivers import execute
 from relay.backend._http import encode_request
 from relay.backend._operations import body_field, enqueue_fields, job_body_field
 from relay.backend._triggers import Trigger
-from relay.errors import ConfigError
-from relay.wire.names import check_name
+from relay.errors import BadBody, BadName, ConfigError
+from relay.wire.job_tracking import FIRST_TICKET, JobHandle, create_key, with_tracking
+from relay.wire.names import check_name, check_pattern, is_pattern
 
 # The payload is json, because jsonb cannot hold a NUL character and reorders the keys of an object.
 _CREATE_TABLE: Final = """\
-CREATE TABLE {table} (
+CREATE TABLE IF NOT EXISTS {table} (
     id bigserial PRIMARY KEY,
     method text NOT NULL,
     payload json NOT NULL,
@@ -32,8 +35,8 @@ _VALUES: Final = "(method, payload, partition) VALUES ({method}, json(CAST({payl
 class Outbox:
     """Writes messages to an outbox table, from which relay sends them if the transaction commits.
 
-    The methods take the same arguments as those of ``Backend``, and a ``partition``: a number within which messages
-    keep their order. They never commit. With an asynchronous connection, await each call.
+    The methods that send take the same arguments as those of ``Backend``, and a ``partition``: a number within which
+    messages keep their order. No method commits. With an asynchronous connection, await each call.
 
     Args:
         connection: ``django.db.connection``, a session or connection of SQLAlchemy, or a connection of psycopg or
@@ -48,7 +51,7 @@ class Outbox:
         self._table = ".".join(f'"{name}"' for name in table.split("."))
 
     def create_table(self) -> Any:
-        """Create the table, for example in a migration."""
+        """Create the table, for example in a migration. Creating it again is harmless."""
         return execute(self._connection, _CREATE_TABLE.format(table=self._table))
 
     def create_trigger(self, table: str, channel: str) -> Any:
@@ -80,7 +83,10 @@ class Outbox:
         return self._insert("publish", partition, channel=channel, **body_field(value), **options)
 
     def push(self, name: str, value: Any = b"", *, partition: int = 0, **options: Any) -> Any:
-        """Send a direct message called ``name``, for example with ``user="ann"``."""
+        """Send a direct message called ``name``, for example with ``user="ann"``.
+
+        If that user is offline, the message is stored in their inbox.
+        """
         _options.check_options("push", options, _options.PUSH | {"partition"})
         check_name(name)
         return self._insert("push", partition, name=name, **body_field(value), **options)
@@ -93,17 +99,72 @@ class Outbox:
         name: str = "",
         delay_s: float | None = None,
         deliver_at: int | datetime | None = None,
+        track: bool = False,
         partition: int = 0,
         **options: Any,
     ) -> Any:
-        """Add a message to a queue. ``delay_s`` counts from now, not from the commit."""
+        """Add a message to a queue. ``delay_s`` counts from now, not from the commit.
+
+        Args:
+            track: Return the job's handle, with which anybody in the realm can follow and cancel it. The job is
+                ``waiting`` while its row is in the table.
+        """
         _options.check_options("enqueue", options, _options.ENQUEUE | {"partition"})
-        if options.pop("track", False):
-            raise ConfigError("a job has no handle before it is stored; call Backend.enqueue after the commit instead")
         fields = enqueue_fields(queue, name, delay_s, deliver_at)
-        return self._insert("enqueue", partition, **fields, **job_body_field(value), **options)
+        if not track:
+            return self._insert("enqueue", partition, **fields, **job_body_field(value), **options)
+
+        if options.get("idempotency_key"):
+            raise BadBody("a tracked job in an outbox cannot have an idempotency_key; omit it, and store the handle")
+        key = create_key(queue, None, "", secrets.token_bytes)
+        handle = str(JobHandle(key, FIRST_TICKET + time.time_ns() // 1_000_000, queue))
+        options["metadata"] = with_tracking(options.get("metadata"), key, queue)
+        inserting = self._insert("enqueue", partition, **fields, **job_body_field(value), **options)
+        return handle if inserting is None else _return_after(inserting, handle)
+
+    def cancel_job(self, handle: str, *, running: bool = True) -> Any:
+        """Cancel a tracked job, even if its row still waits in this table. The source must ``allow`` it.
+
+        Args:
+            running: Whether to cancel the job even if a consumer has it.
+        """
+        JobHandle.parse(handle)
+        return self._insert("cancel_job", 0, handle=handle, running=running)
+
+    def log_out(self, user: str) -> Any:
+        """Revoke all tokens signed for ``user`` so far, and close the user's sessions. The source must ``allow`` it.
+
+        This takes effect before the transaction's later rows, and never waits behind a waiting row.
+        """
+        return self._insert("log_out", 0, user=_check_user(user), issuer_time_us=time.time_ns() // 1000)
+
+    def remove_from_channel(self, user: str, channel: str) -> Any:
+        """Remove ``user`` from a channel, and revoke the subscription tokens signed for both so far.
+
+        The user's subscriptions and membership end. The source must ``allow`` it. It is ordered like ``log_out``.
+
+        Args:
+            channel: A name, or a pattern that has a wildcard only at its end.
+        """
+        check_pattern(channel)
+        if is_pattern(channel.rpartition(".")[0]):
+            raise BadName(f"{channel!r} may have a wildcard only at its end")
+        fields = {"user": _check_user(user), "channel": channel, "issuer_time_us": time.time_ns() // 1000}
+        return self._insert("remove_from_channel", 0, **fields)
 
     def _insert(self, method: str, partition: int, /, **fields: Any) -> Awaitable[None] | None:
         payload = encode_request(fields).decode()
         template = f"INSERT INTO {self._table} {_VALUES}"
         return execute(self._connection, template, method=method, payload=payload, partition=partition)
+
+
+def _check_user(user: str) -> str:
+    # The node could refuse it only after the commit, when the caller believes that the user is out.
+    if not isinstance(user, str) or not user or "\0" in user:
+        raise BadBody(f"user: expected a user's name as a string, not {user!r}")
+    return user
+
+
+async def _return_after(awaitable: Awaitable[None], result: str) -> str:
+    await awaitable
+    return result

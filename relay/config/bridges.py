@@ -124,6 +124,10 @@ class Source(Route, frozen=True, kw_only=True):
     notify_channel: Annotated[
         str, Meta(description="PostgreSQL: `NOTIFY` channel that announces new rows; empty: only poll")
     ] = ""
+    allow: Annotated[
+        tuple[Literal["cancel_job", "log_out", "remove_from_channel"], ...],
+        Meta(description="PostgreSQL: what rows may do besides sending messages"),
+    ] = ()
 
 
 class Sink(Route, frozen=True, kw_only=True):

@@ -25,6 +25,7 @@ Other modules:
     templates                        builds names from a message, as in ``orders.{key}``
     nats_protocol, nats_credentials  a minimal NATS client, and its logins
     postgres_source                  executes the requests in an outbox table
+    postgres_waiting                 remembers which of its rows wait, and for what
     postgres_session                 the connection to its database
     postgres_check                   checks that database's version, tables and privileges
     postgres_dsn, postgres_trust     connection strings, and the system's CA certificates

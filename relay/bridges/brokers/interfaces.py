@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from importlib import import_module
-from typing import Any, Final, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import attrs
 import msgspec
@@ -179,12 +179,49 @@ RowParser = Callable[[str, str, str], Sequence[RowCommand]]
 CommandOutcome = BaseException | None
 """The error of a command, or None if it has succeeded."""
 
+REVOCATION_METHODS: Final = frozenset(("log_out", "remove_from_channel"))
+"""The methods of the rows that take effect before the later rows of their transaction."""
+URGENT_METHODS: Final = REVOCATION_METHODS | {"cancel_job"}
+"""The methods of the rows that never wait behind a waiting row."""
+
+
+class Destination(NamedTuple):
+    """What a row acts on. It is a ``transaction`` only for a row that waits for a revocation."""
+
+    kind: Literal["channel", "queue", "inbox", "user", "job", "realm", "transaction"]
+    name: str = ""
+
+
+class RowTargets(NamedTuple):
+    """What a source must know about a row that may have to wait.
+
+    Attributes:
+        channels: The channels on which the row publishes.
+        job: The digest of the handle of the job that the row enqueues or cancels, or "".
+    """
+
+    destination: Destination
+    channels: tuple[str, ...] = ()
+    job: str = ""
+
 
 class RowExecutor(Protocol):
     """Executes the rows of a PostgreSQL outbox."""
 
     def parse(self, method: str, payload: str, key: str) -> Sequence[RowCommand]:
         """Convert a row to commands, as a ``RowParser`` does."""
+
+    def parse_urgent(
+        self, method: str, payload: str, age_s: float, is_waiting: Callable[[str], bool]
+    ) -> Sequence[RowCommand]:
+        """Convert a row with one of ``URGENT_METHODS``.
+
+        Args:
+            is_waiting: Returns whether the row of a job waits, given the digest of its handle.
+        """
+
+    def targets_of(self, commands: Sequence[RowCommand]) -> RowTargets:
+        """Describe the remaining commands of one row."""
 
     def start(self, commands: Sequence[RowCommand]) -> Sequence[CommandOutcome | Deferred[CommandOutcome]]:
         """Start the first command, and as many more as cannot overtake one that fails. Return their outcomes."""

@@ -1,7 +1,8 @@
 """Reads and deletes the rows of an application's outbox table in PostgreSQL.
 
 There is no cursor, because transactions commit in another order than that of their IDs. Each query reads the oldest
-rows that are still in the table. A batch is read, sent and deleted in one transaction, which holds the table's lock.
+rows that are still in the table, or those after the rows that wait (see ``postgres_waiting``). A batch is read, sent
+and deleted in one transaction, which holds the table's lock.
 
 On a direct connection, the first node to get the lock keeps it for its session, so that a partition's messages stay on
 one node even if the nodes have separate queues. Through a pooler, the nodes take turns.
@@ -12,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import starmap
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import psycopg
@@ -41,7 +42,10 @@ The locks of sessions and of transactions exclude each other.
 IDLE_SESSION_TIMEOUT_VERSION: Final = 140_000
 BATCH_BYTES_MAX: Final = 8 << 20
 """A batch ends with the row that takes its payloads to this size."""
+ROWS_MAX: Final = 10_000
 
+_SUM_UP_IDS: Final = "SELECT count(*), coalesce(sum(id), 0) FROM {table} WHERE id <= {last_id}"
+_LIST_IDS: Final = "SELECT coalesce(string_agg(id::text, ' '), '') FROM {table} WHERE id <= {last_id}"
 _TRY_LOCK: Final = "SELECT pg_try_advisory_xact_lock({lock_class}, {table_name}::regclass::oid::int)"
 _LOCK_FOR_SESSION: Final = "SELECT pg_advisory_lock({lock_class}, {table_name}::regclass::oid::int)"
 _CREATE_DEAD_TABLE: Final = """
@@ -55,7 +59,9 @@ class OutboxRow(msgspec.Struct, frozen=True, gc=False):
     """A request that an application has committed.
 
     Attributes:
-        key: The IDs of the row and of its transaction. Unlike ``id``, it stays unique if the sequence is restarted.
+        key: The IDs of the row and of its transaction, and the time at which that began. Unlike ``id``, it stays unique
+            if the sequence is restarted, or the database is restored.
+        age_s: How long ago its transaction began, or 0 if the table does not say.
     """
 
     id: int
@@ -63,6 +69,19 @@ class OutboxRow(msgspec.Struct, frozen=True, gc=False):
     partition: int
     method: str
     payload: str
+    age_s: float = 0.0
+
+    @property
+    def transaction(self) -> str:
+        """Identifies the transaction that has written the row."""
+        return self.key.rpartition("/")[2]
+
+
+class Batch(NamedTuple):
+    """Some rows, in the order of their IDs. ``is_last`` says that no limit has cut them short."""
+
+    rows: list[OutboxRow]
+    is_last: bool
 
 
 @implementer(IBrokerConnection)
@@ -84,7 +103,7 @@ class OutboxTable:
         self.is_pooled = False
         self.can_listen = True
         self._has_session_lock = False
-        self._rows_max = config.batch_max
+        self._rows_max = ROWS_MAX
 
     async def open(self) -> None:
         """Connect to the database."""
@@ -102,13 +121,30 @@ class OutboxTable:
         """Wait for up to ``wait_s``, and discard the notifications so far."""
         await self._in_thread(partial(self._discard_notifications, wait_s))
 
-    async def lock_and_read(self, skipped_partitions: Sequence[int], payload_chars_max: int) -> list[OutboxRow] | None:
+    async def lock_and_read(self, after_id: int | None, rows_max: int, payload_chars_max: int) -> Batch | None:
         """Start a transaction that holds the lock, and return the oldest rows. Long payloads are truncated.
+
+        Args:
+            after_id: Skip the rows up to this one.
 
         Returns:
             None if another node has the lock. No transaction is open then.
         """
-        return await self._in_thread(partial(self._lock_and_read, skipped_partitions, payload_chars_max))
+        return await self._in_thread(partial(self._lock_and_read, after_id, rows_max, payload_chars_max))
+
+    async def read(self, ids: Sequence[int], payload_chars_max: int) -> list[OutboxRow]:
+        """Return the first of these rows, as many as fit into a batch. The lock must be held."""
+        values = {
+            "condition": sql.SQL("id = ANY({}::bigint[])").format(_format_array(ids)),
+            "rows_max": len(ids),
+            "payload_chars_max": payload_chars_max,
+            "bytes_max": BATCH_BYTES_MAX,
+        }
+        return await self._in_thread(lambda: list(starmap(OutboxRow, self._session.execute(SELECT_ROWS, **values))))
+
+    async def list_ids_unless(self, last_id: int, expected_count: int, expected_sum: int) -> set[int] | None:
+        """Return the IDs of all rows up to ``last_id``, or None if their number and their sum are as expected."""
+        return await self._in_thread(partial(self._list_ids_unless, last_id, (expected_count, expected_sum)))
 
     async def delete(self, ids: Sequence[int], *, commit: bool = False) -> None:
         """Delete rows. If ``commit`` is true, the same round trip also ends the transaction."""
@@ -174,14 +210,21 @@ class OutboxTable:
     def _discard_notifications(self, wait_s: float) -> None:
         list(self._session.connection.notifies(timeout=wait_s, stop_after=1))
 
-    def _lock_and_read(self, skipped_partitions: Sequence[int], payload_chars_max: int) -> list[OutboxRow] | None:
+    def _list_ids_unless(self, last_id: int, expected: tuple[int, int]) -> set[int] | None:
+        if self._session.execute(_SUM_UP_IDS, last_id=last_id).fetchone() == expected:
+            return None
+        [(ids,)] = self._session.execute(_LIST_IDS, last_id=last_id)
+        return set(map(int, ids.split()))
+
+    def _lock_and_read(self, after_id: int | None, rows_max: int, payload_chars_max: int) -> Batch | None:
         if self._config.notify_channel:
             # They are about rows that this query finds, and would pile up for as long as there is a backlog.
             self._discard_notifications(0)
+        rows_max = min(rows_max, self._rows_max)
         records = self._lock_and_select(
             payload_chars_max=payload_chars_max,
-            skipped_partitions=_format_array(skipped_partitions),
-            rows_max=self._rows_max,
+            condition=sql.SQL("true") if after_id is None else sql.SQL("id > {}").format(after_id),
+            rows_max=rows_max,
             bytes_max=BATCH_BYTES_MAX,
         )
         if records is None:
@@ -190,8 +233,8 @@ class OutboxTable:
 
         # The server reads the rows beyond the limit in bytes too, in order to measure them.
         is_cut_short = sum(len(row.payload.encode()) for row in rows) >= BATCH_BYTES_MAX
-        self._rows_max = len(rows) if is_cut_short else min(2 * self._rows_max, self._config.batch_max)
-        return rows
+        self._rows_max = len(rows) if is_cut_short else min(2 * self._rows_max, ROWS_MAX)
+        return Batch(rows, is_last=not is_cut_short and len(rows) < rows_max)
 
     def _lock_and_select(self, **values: object) -> list[Any] | None:
         """Begin a transaction and return the result of ``SELECT_ROWS``, or None if another node has the lock."""

@@ -8,6 +8,7 @@ from typing import Final
 
 import attrs
 import psycopg
+from psycopg import sql
 
 from relay.bridges.brokers.postgres_session import (
     DELETE_ROWS,
@@ -83,8 +84,10 @@ def find_setup_problems(session: OutboxSession) -> list[SetupProblem]:
         return [SetupProblem(f"PostgreSQL {version} is too old; upgrade it to {VERSION_MIN} or later", True)]
 
     session.begin()
+    time_problems = list(_check_created_at(session))  # This decides what the next check has to plan.
     problems = list(_check_table(session))
     if not problems:
+        problems += time_problems
         problems += _check_row_security(session)
         problems += _check_dead_table(session)
     session.execute("ROLLBACK")
@@ -93,7 +96,7 @@ def find_setup_problems(session: OutboxSession) -> list[SetupProblem]:
 
 def _check_table(session: OutboxSession) -> Iterator[SetupProblem]:
     table = ".".join(session.table)
-    error = _explain(session, SELECT_ROWS, payload_chars_max=0, skipped_partitions="{}", rows_max=0, bytes_max=0)
+    error = _explain(session, SELECT_ROWS, payload_chars_max=0, condition=sql.SQL("true"), rows_max=0, bytes_max=0)
     error = error or _explain(session, DELETE_ROWS, ids="{}")
     if error is None:
         return
@@ -105,6 +108,15 @@ def _check_table(session: OutboxSession) -> Iterator[SetupProblem]:
     else:
         remedy = "it needs the columns id, method, payload and partition, as Outbox.create_table() defines them"
     yield SetupProblem(f"cannot use the table {table}: {summarize_error(error)}; {remedy}", prevents_reading=True)
+
+
+def _check_created_at(session: OutboxSession) -> Iterator[SetupProblem]:
+    if not session.detect_created_at():
+        table = ".".join(session.table)
+        yield SetupProblem(
+            f"after a restore or a failover, new rows of {table} can be mistaken for earlier ones; run ALTER TABLE "
+            f"{table} ADD created_at timestamptz NOT NULL DEFAULT now()"
+        )
 
 
 def _check_row_security(session: OutboxSession) -> Iterator[SetupProblem]:

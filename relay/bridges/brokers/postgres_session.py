@@ -23,6 +23,12 @@ from relay.config.bridges import Bridge, Source
 PROBE_ROUNDS: Final = 10
 PROBE_WAIT_S: Final = 0.05
 
+_NO_TIME: Final = sql.SQL("NULL::timestamptz")
+_HAS_CREATED_AT: Final = """
+    SELECT FROM pg_attribute WHERE attrelid = to_regclass({table_name}) AND attname = 'created_at'
+        AND atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype)
+        AND has_column_privilege(attrelid, attnum, 'SELECT')
+"""
 _SERVER_PID: Final = "SELECT pg_backend_pid()"
 # At a stricter isolation level, the snapshot would be older than the lock, and show rows that have been sent. The last
 # two limits end the transaction of a node that hangs or is cut off, so that another node gets the lock.
@@ -32,16 +38,19 @@ _BEGIN: Final = """
     SET LOCAL tcp_user_timeout = {timeout_ms};
     SET LOCAL idle_in_transaction_session_timeout = {idle_timeout_ms};
 """
+# A restore or a failover puts ``id`` and ``xmin`` back, so only the time keeps a key unique. That time also identifies
+# a transaction, whose savepoints each have their own ``xmin``.
 SELECT_ROWS: Final = """
     WITH oldest AS (
-        SELECT id, id || '/' || xmin AS key, coalesce(partition, 0) AS partition,
-            coalesce(left(method::text, 100), '') AS method,
-            coalesce(left(payload::text, {payload_chars_max}), '') AS payload
-        FROM {table} WHERE coalesce(partition, 0) <> ALL({skipped_partitions}::bigint[]) ORDER BY id LIMIT {rows_max}
+        SELECT id, concat_ws('/', id, xmin, extract(epoch FROM {created_at})) AS key,
+            coalesce(partition, 0) AS partition, coalesce(left(method::text, 100), '') AS method,
+            coalesce(left(payload::text, {payload_chars_max}), '') AS payload,
+            extract(epoch FROM clock_timestamp() - greatest(least({created_at}, now()), 'epoch'))::float8 AS age_s
+        FROM {table} WHERE {condition} ORDER BY id LIMIT {rows_max}
     ), measured AS (
         SELECT *, sum(octet_length(payload)) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS total_bytes FROM oldest
     )
-    SELECT id, key, partition, method, payload FROM measured
+    SELECT id, key, partition, method, payload, age_s FROM measured
     WHERE total_bytes - octet_length(payload) < {bytes_max} ORDER BY id
 """
 DELETE_ROWS: Final = "DELETE FROM {table} WHERE id = ANY({ids}::bigint[])"
@@ -88,6 +97,7 @@ class OutboxSession:
             "table_name": table.as_string(self.connection),
             "dead_table": dead_table,
             "dead_table_name": dead_table.as_string(self.connection),
+            "created_at": _NO_TIME,
             "timeout_ms": timeout_s * 1000,
             "idle_timeout_ms": self.idle_timeout_s * 1000,
         }
@@ -126,6 +136,12 @@ class OutboxSession:
         is_open = self.connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE
         commit = "COMMIT;" if is_open else ""
         return commit + _BEGIN + template
+
+    def detect_created_at(self) -> bool:
+        """Return whether the table has the column ``created_at``, and let later statements use it if so."""
+        has_column = bool(self.execute(_HAS_CREATED_AT).rowcount)
+        self._placeholders["created_at"] = sql.Identifier("created_at") if has_column else _NO_TIME
+        return has_column
 
     def is_pooled(self) -> bool:
         """Return whether the connection leads through a pooler, which makes up the process ID that it reports."""

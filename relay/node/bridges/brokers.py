@@ -70,6 +70,10 @@ class BridgeService(NodeService):
             for sink, bridge, exporter in sinks:
                 self._add_sink(sink, bridge, exporter)
             self._add_sources()
+        else:
+            for bridge in node.config.bridges:
+                for source in bridge.sources if bridge.kind == "postgres" else ():
+                    self._core.hub.outbox_progress.expect(source.realm, source.name)
         self.collectors = (BrokerCollector("bridge", [*self._sources, *self._sinks]),)
 
     def _connection_params(self, bridge: bridges.Bridge, route: bridges.Route) -> ConnectionParams:
@@ -111,7 +115,11 @@ class BridgeService(NodeService):
         for source in bridge.sources:
             params = self._connection_params(bridge, source)
             executor = create_executor(self._node, source)
-            self._sources.append(PostgresSource(source, params, bridge, executor, payload_chars_max))
+            progress = self._core.hub.outbox_progress
+            report = partial(progress.report, source.realm, source.name)
+            service = PostgresSource(source, params, bridge, executor, payload_chars_max, report)
+            progress.expect(source.realm, source.name, service.has_no_row_for)
+            self._sources.append(service)
 
     def _record_publications(self, config: bridges.Sink, exporter: RecordExporter) -> None:
         if self._node.owns_data:

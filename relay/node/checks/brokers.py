@@ -34,6 +34,7 @@ BROKERS_BY_SETTING: Final = {
     "headers": ("kafka",),
     "dsn": ("postgres",),
     "format": ("postgres",),
+    "allow": ("postgres",),
     "poll_s": ("postgres",),
     "notify_channel": ("postgres",),
 }

@@ -16,6 +16,7 @@ from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.machine import OperatorMachine, RestartMachine
 from relay.test.support.access.memberships import MembershipMachine, MembershipNodes
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
+from relay.test.support.access.outboxes import OutboxMachine, OutboxNodes
 from relay.test.support.access.providers import ProviderMachine, ProviderNodes
 from relay.test.support.access.revocations import RevocationMachine, RevocationNodes
 from relay.test.support.access.rooms import RoomMachine, RoomNodes
@@ -49,6 +50,7 @@ def parse_arguments():
     parser.add_argument("--providers", type=int, default=5, help="examples with rivals for one procedure")
     parser.add_argument("--detours", type=int, default=3, help="examples with ways around a guard")
     parser.add_argument("--revocations", type=int, default=1, help="examples with revocations and restarts")
+    parser.add_argument("--outboxes", type=int, default=2, help="examples with the rows of an outbox")
     parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
@@ -77,6 +79,7 @@ def plan_runs(topology, arguments):
         ProviderNodes: [(ProviderMachine, arguments.providers)],
         DetourNodes: [(DetourMachine, arguments.detours)],
         RevocationNodes: [(RevocationMachine, arguments.revocations)],
+        OutboxNodes: [(OutboxMachine, arguments.outboxes)],
         OperatedNodes: [(machine, arguments.operations) for machine in OPERATION_MACHINES],
     }
     if topology == "one":

@@ -12,7 +12,7 @@ from twisted.trial.unittest import TestCase
 
 from relay.backend import Outbox
 from relay.bridges.brokers import postgres
-from relay.bridges.brokers.interfaces import ConnectionParams
+from relay.bridges.brokers.interfaces import ConnectionParams, Destination, RowTargets
 from relay.bridges.brokers.postgres import LOCK_CLASS, OutboxTable
 from relay.bridges.brokers.postgres_source import PostgresSource
 from relay.config.bridges import Bridge, Source
@@ -61,8 +61,9 @@ class TableTestCase(TestCase):
         await table.open()
         return table
 
-    def read(self, table):
-        return table.lock_and_read([], PAYLOAD_CHARS_MAX)
+    async def read(self, table):
+        batch = await table.lock_and_read(None, 200, PAYLOAD_CHARS_MAX)
+        return None if batch is None else batch.rows
 
     def take_session_lock(self):
         return self.connection.execute(TRY_SESSION_LOCK).fetchone()[0]
@@ -92,9 +93,13 @@ class PoolerTests(TableTestCase):
         config = Source(name="app", topic="relay_outbox", poll_s=1, retry_s_min=60, retry_s_max=60)
         bridge = Bridge(kind="postgres", dsn=self.pooler.dsn)
         outcomes = [None, Unavailable("later")]
-        executor = SimpleNamespace(parse=lambda *row: outcomes, start=lambda commands: commands[:1])
+        executor = SimpleNamespace(
+            parse=lambda *row: outcomes,
+            start=lambda commands: commands[:1],
+            targets_of=lambda commands: RowTargets(Destination("channel", "news")),
+        )
         params = ConnectionParams(reactor, bridge, "app", "node")
-        source = PostgresSource(config, params, bridge, executor, PAYLOAD_CHARS_MAX)
+        source = PostgresSource(config, params, bridge, executor, PAYLOAD_CHARS_MAX, lambda delays: None)
         self.outbox.publish("news", 1)
         source.startService()
         self.addCleanup(source.stopService)

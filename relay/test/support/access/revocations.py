@@ -34,8 +34,11 @@ class RevocationNodes(DetourNodes):
         self._restart()
 
 
-class RevocationMachine(RuleBasedStateMachine):
-    """Each step has a user of its own, because the nodes keep the revocations of earlier examples."""
+class RevocationChecks(RuleBasedStateMachine):
+    """A machine without steps, which checks the credentials that those of its subclasses have issued.
+
+    Each step has a user of its own, because the nodes keep the revocations of earlier examples.
+    """
 
     def __init__(self, search):
         super().__init__()
@@ -79,6 +82,20 @@ class RevocationMachine(RuleBasedStateMachine):
         if was_allowed != is_allowed:
             raise Disagreement(f"{question} was wrongly {answer}", str(details))
 
+    @invariant()
+    def only_valid_credentials_work(self):
+        for node in self.nodes:
+            for token, is_valid in self.tokens.items():
+                question = "subscription token" if token[1] else "login"
+                self.compare(question, is_valid, self.is_accepted(node, token), token[:2])
+            for key, is_valid in self.console_keys.items():
+                status, _ = self.nodes.request(node, key, "session.list", {})
+                self.compare("console login", is_valid, status == 200, status)
+        # A node delays its answer to a wrong key, so each is tried only once.
+        self.console_keys = {key: True for key, is_valid in self.console_keys.items() if is_valid}
+
+
+class RevocationMachine(RevocationChecks):
     @rule(way=choice(*WAYS), offset_s=choice(*CLOCK_OFFSETS_S), node=numbers)
     def revoke_user(self, way, offset_s, node):
         user = secrets.token_hex(8)
@@ -134,15 +151,3 @@ class RevocationMachine(RuleBasedStateMachine):
     def restart(self):
         self.nodes.restart()
         self.console_keys.clear()  # A stop of all nodes ends every console login.
-
-    @invariant()
-    def only_valid_credentials_work(self):
-        for node in self.nodes:
-            for token, is_valid in self.tokens.items():
-                question = "subscription token" if token[1] else "login"
-                self.compare(question, is_valid, self.is_accepted(node, token), token[:2])
-            for key, is_valid in self.console_keys.items():
-                status, _ = self.nodes.request(node, key, "session.list", {})
-                self.compare("console login", is_valid, status == 200, status)
-        # A node delays its answer to a wrong key, so each is tried only once.
-        self.console_keys = {key: True for key, is_valid in self.console_keys.items() if is_valid}

@@ -1,0 +1,159 @@
+"""The manual's rules for what the rows of a PostgreSQL outbox may do, and a machine that checks them on every node.
+
+- A row cancels a job, logs a user out or removes her from a channel only if its source's ``allow`` lists that method.
+- It does so only in the source's realm, and to that one user.
+- A logout or removal ends the tokens that were signed before its row was written, and no later ones.
+- A removal also ends her subscription and her membership, before the later rows of its transaction are sent.
+- A role that may only write to a table with a trigger can do none of this.
+- A client learns that the rows for a channel wait only if it is subscribed to that channel.
+"""
+
+import json
+import secrets
+import time
+from contextlib import suppress
+
+import psycopg
+from hypothesis.stateful import rule
+
+from relay.backend import Outbox
+from relay.test.support.access.clients import Login, RelayClient
+from relay.test.support.access.detours import sign
+from relay.test.support.access.model import REALMS
+from relay.test.support.access.revocations import RevocationChecks, RevocationNodes
+from relay.test.support.access.strategies import choice, numbers
+from relay.test.support.polling import wait_until
+from relay.test.support.servers.postgres_process import PostgresProcess
+
+QUESTIONS = ("login", "subscription token", "event after a removal", "cancellation", "name of a waiting channel")
+METHODS = ("cancel_job", "log_out", "remove_from_channel")
+SOURCES = {
+    "plain": {},
+    **{method: {"allow": [method]} for method in METHODS},
+    "tenant": {"allow": list(METHODS), "realm": next(realm for realm in REALMS if realm != "default")},
+}
+"""The settings of each source, by the name of its table. The users and jobs are all in the realm ``default``."""
+
+
+class OutboxNodes(RevocationNodes):
+    def __init__(self, topology, python):
+        super().__init__(topology, python)
+        postgres = PostgresProcess()
+        self._cleanup.callback(postgres.close)
+        self.database = self._cleanup.enter_context(postgres.start().connect())
+        for table in SOURCES:
+            Outbox(self.database, table).create_table()
+        self.database.execute("CREATE TABLE notes (topic text); CREATE ROLE writer; GRANT INSERT ON notes TO writer")
+        Outbox(self.database, "log_out").create_trigger("notes", "notes.{topic}")
+
+        sources = [{"name": name, "topic": name, "retry_s_max": 0.2, **each} for name, each in SOURCES.items()]
+        for node in self:
+            node.config["bridges"] = [{"kind": "postgres", "dsn": postgres.dsn, "sources": sources}]
+            node.config["queues"] = [{"pattern": "small.*", "messages_max": 1}]
+
+    def wait_until_sent(self, table):
+        wait_until(lambda: not self.database.execute(f"SELECT FROM {table}").rowcount, self.logs)
+
+
+class Watcher(RelayClient):
+    """A client that records the events on ``$outbox`` in ``delays``, and the others in ``events``."""
+
+    def __init__(self, name):
+        super().__init__(name)
+        self.delays = []
+        self.events = []
+
+    def _decode(self, data):
+        frame = json.loads(data)
+        if frame.get("name") == "$outbox":
+            self.delays.append(frame["body"])
+        elif frame["kind"] == "event":
+            self.events.append(frame["body"])
+        else:
+            super()._decode(data)
+
+    def wait_for(self, condition):
+        wait_until(lambda: self.flush() or (self.delays and condition(self.delays[-1])), lambda: str(self.delays))
+
+
+class OutboxMachine(RevocationChecks):
+    def outbox(self, source):
+        return Outbox(self.nodes.database, source)
+
+    @rule(source=choice(*SOURCES))
+    def log_out(self, source):
+        user = secrets.token_hex(8)
+        self.tokens[self.issue(user)] = source != "log_out"
+        self.tokens[self.issue(f"{user}-other")] = True
+        with self.nodes.database.transaction():
+            self.outbox(source).log_out(user)
+            self.tokens[self.issue(user)] = True
+            if source == "log_out":
+                time.sleep(1)  # The node would otherwise read the row in the second of that token.
+        self.nodes.wait_until_sent(source)
+
+    @rule(source=choice(*SOURCES), node=numbers)
+    def remove_from_channel(self, source, node):
+        user = secrets.token_hex(8)
+        channel = f"team.{user}"
+        is_removed = source == "remove_from_channel"
+        self.nodes.operate("channel.subscribe", "default", user=user, channel=channel)
+        clients = [self.connect(self.nodes[node], self.issue(user)[2])]
+        self.tokens[self.issue(user, channel)] = not is_removed
+        self.tokens[self.issue(user, "team.other")] = True
+        with self.nodes.database.transaction():
+            self.outbox(source).remove_from_channel(user, channel)
+            self.outbox(source).publish(channel, {"text": "in the transaction"}, partition=1)
+            self.tokens[self.issue(user, channel)] = True
+        self.nodes.wait_until_sent(source)
+
+        clients.append(self.connect(self.nodes[node + 1], self.issue(user)[2]))
+        self.nodes.operate("publish", "default", channel=channel, body={"text": "afterwards"})
+        for client in clients:
+            client.flush()
+            self.compare("event after a removal", not is_removed, bool(client.deliveries), source)
+
+    @rule(source=choice(*SOURCES), node=numbers)
+    def cancel_job(self, source, node):
+        handle = self.outbox("plain").enqueue(f"exports.{secrets.token_hex(8)}", track=True)
+        self.nodes.wait_until_sent("plain")
+        self.outbox(source).cancel_job(handle)
+        self.nodes.wait_until_sent(source)
+        state = self.nodes.operate("job.status", "default", self.nodes[node], handle=handle)["state"]
+        assert state in ("waiting", "cancelled"), state
+        self.compare("cancellation", source == "cancel_job", state == "cancelled", source)
+
+    @rule()
+    def write_to_a_table_with_a_trigger(self):
+        user = secrets.token_hex(8)
+        database = self.nodes.database
+        self.tokens[self.issue(user)] = True
+        with database.transaction():
+            database.execute("SET LOCAL ROLE writer")
+            database.execute("INSERT INTO notes VALUES (%s)", [f'a", "user": "{user}'])
+            with suppress(psycopg.errors.InsufficientPrivilege), database.transaction():
+                self.outbox("log_out").log_out(user)
+        self.nodes.wait_until_sent("log_out")
+
+    @rule(node=numbers)
+    def watch_waiting_rows(self, node):
+        name = secrets.token_hex(8)
+        own, secret, queue = f"own.{name}", f"secret.{name}", f"small.{name}"
+        watcher = Watcher(name)
+        self.cleanup.callback(watcher.disconnect)
+        watcher.log_in(self.nodes[node], Login(token=sign(name, permissions={"subscribe": [own]})))
+        assert watcher.subscribe(own) and watcher.subscribe("$outbox")
+
+        self.nodes.operate("enqueue", "default", queue=queue)
+        outbox = self.outbox("plain")
+        with self.nodes.database.transaction():
+            outbox.enqueue(queue, partition=1)
+            for channel in (own, secret):
+                outbox.publish(channel, {"text": "changed"}, partition=1)
+        watcher.wait_for(lambda delays: delays["channels"])
+        for channel in (own, secret):
+            is_named = channel in watcher.delays[-1]["channels"]
+            self.compare("name of a waiting channel", channel == own, is_named, channel)
+
+        self.nodes.operate("queue.purge", "default", queue=queue)
+        watcher.wait_for(lambda delays: delays == {"all": False, "channels": []})
