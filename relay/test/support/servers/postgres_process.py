@@ -58,6 +58,21 @@ class PostgresProcess(ServerProcess):
         wait_until(lambda: all(map(_has_exited, children)), "PostgreSQL's processes to exit")
         super().kill()
 
+    def copy_to_replica(self):
+        """Make a replica of the running server, which gets none of its later transactions."""
+        options = ["--dbname", self.dsn, "--checkpoint=fast", "--no-sync", "--pgdata=replica"]
+        subprocess.run([self._programs / "pg_basebackup", *options], cwd=self.folder, user=self.user, check=True)
+        (self.folder / "replica" / "standby.signal").touch()
+
+    def promote_replica(self):
+        """Kill the server, and let its replica take over at the same address."""
+        self.kill()
+        shutil.rmtree(self.folder / "data")
+        (self.folder / "replica").rename(self.folder / "data")
+        self.start()
+        with self.connect() as connection:
+            connection.execute("SELECT pg_promote()")
+
     def close(self):
         self.end(signal.SIGQUIT)  # Unlike SIGKILL, this frees the shared memory.
         shutil.rmtree(self.folder, ignore_errors=True)
