@@ -24,7 +24,7 @@ from relay.core.channels.pattern_gaps import can_match
 from relay.core.channels.recovery import FIRST_BYTES
 from relay.core.last_values.feeds import NO_SPACE, Feed, LastValueFeeds
 from relay.core.last_values.view_access import RevalidateToken, ViewAccess
-from relay.core.permissions import covers
+from relay.core.permissions import intersect
 from relay.core.sessions.pacing import has_capacity
 from relay.core.sessions.session import buffered_bytes
 from relay.util.bounded_table import BoundedTable
@@ -74,7 +74,7 @@ def _missing_rule_warning(rules: Iterable[ChannelRule], pattern: str) -> str:
         is_retaining = rule.retained or (rule.history is not None and rule.history.retained)
         if is_retaining and can_match(pattern, [rule.pattern]):
             return ""
-        if covers(rule.pattern, pattern):  # No later rule applies to any of these channels.
+        if intersect(rule.pattern, pattern) == pattern:  # No later rule applies to any of these channels.
             remedy = "set retained: true in the first rule that matches them, in the node's configuration"
             break
     return (
