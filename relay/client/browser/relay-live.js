@@ -4,7 +4,8 @@
 //   live(client, "board.7", loadCards).subscribe(({ value, status, error }) => render(value, status, error));
 //
 // A result is current if its load began while every channel was heard, and none has had a gap since. The channels need
-// a history, because only a recovery tells whether a new session has missed anything. See relay-live.d.ts for the API.
+// a history, because only a recovery tells whether a new session has missed anything. The time for which announcements
+// wait in an outbox counts as a gap too. See relay-live.d.ts for the API.
 
 import { RelayError, RequestError, SignedOut } from "./relay-form.js";
 
@@ -23,6 +24,7 @@ const LOAD_TIMEOUT_MS = 30_000;
 const FIRST_LOAD_WAIT_MS = 500;
 const SUBSCRIBE_RETRY_MS = 2000;
 const QUICK_RETRY_MS = 50;
+const OUTBOX_RETRY_MS = 30_000;
 
 const CONFIGURATION = 2;
 const DENIED = 21;
@@ -95,6 +97,8 @@ class Query {
     this.gapCount = 1; // How often changes may have gone unannounced. The time before the start counts too.
     this.coveredGapCount = 0; // What that count was when the latest successful load began.
     this.hasSeenOutage = client.state === "away";
+    this.outbox = client._outboxWatch ??= new OutboxWatch(client);
+    this.isDelayed = false; // Announcements are known to wait in an outbox.
     this.firstLoadTimer = undefined;
     this.reloadMs = reloadMs;
     this.reloadTimer = undefined;
@@ -136,6 +140,8 @@ class Query {
     });
     on("closed", () => this.ensureFirstLoad());
     this.stopping.signal.addEventListener("abort", this.client._observe(observer));
+    this.outbox.queries.add(this);
+    this.isDelayed = this.outbox.delaysAny(this.watches);
 
     this.subscribe();
     if (this.client.state === "open") this.firstLoadTimer = setTimeout(() => this.ensureFirstLoad(), FIRST_LOAD_WAIT_MS);
@@ -146,11 +152,13 @@ class Query {
     this.stopping.abort();
     clearTimeout(this.firstLoadTimer);
     clearTimeout(this.reloadTimer);
+    this.outbox.queries.delete(this);
     this.scheduler.stop();
     for (const watch of this.watches) watch.unsubscribe();
   }
 
   subscribe() {
+    this.outbox.subscribe();
     for (const watch of this.watches) if (!watch.hasGivenUp) watch.subscribe();
   }
 
@@ -166,6 +174,17 @@ class Query {
   handleAnnouncement() {
     if (this.scheduler.isSpreading) this.catchUp(); // It is from the outage, and its load has to wait.
     else this.scheduler.request();
+  }
+
+  handleOutboxReport() {
+    const wasDelayed = this.isDelayed;
+    this.isDelayed = this.outbox.delaysAny(this.watches);
+    if (wasDelayed && !this.isDelayed) {
+      // The announcements may still be on their way, and all pages get this report at once.
+      this.scheduler.spread();
+      this.catchUp();
+    }
+    this.report();
   }
 
   /** Handles a channel that is heard from now on. `mayHaveMissed` says whether there was a gap before. */
@@ -223,7 +242,8 @@ class Query {
     }
     const error = this.loadError ?? this.closedError ?? this.watches.find((watch) => watch.problem)?.problem;
     const hearsAll = this.client.state === "open" && this.watches.every((watch) => watch.isHeard);
-    const isCurrent = hearsAll && this.coveredGapCount === this.gapCount && !error;
+    const isPrompt = this.outbox.hasReported && !this.isDelayed;
+    const isCurrent = hearsAll && isPrompt && this.coveredGapCount === this.gapCount && !error;
     let status = "loading";
     if (this.hasValue) status = isCurrent ? "live" : "stale";
     this.setState({ value: this.value, status, error });
@@ -439,6 +459,68 @@ class ChannelWatch {
 
   retryAfter(delayMs) {
     if (!this.query.isStopped) this.retryTimer = setTimeout(() => this.subscribe(), delayMs);
+  }
+}
+
+/** Tells a client's queries what the node reports on `$outbox`: whose announcements wait in a database's outbox. */
+class OutboxWatch {
+  constructor(client) {
+    this.client = client;
+    this.queries = new Set();
+    this.delays = {};
+    this.hasReported = false; // On the present connection. Until then, no query knows that it is live.
+    this.attempt = null; // Aborts the subscription's request. It remains for as long as the connection does.
+    this.isAsking = false;
+    this.retryTimer = undefined;
+    client._onOutboxReport = (delays) => this.handleReport(delays);
+    client._observe({
+      away: () => {
+        this.cancel(); // The subscription does not move with a session to another node.
+        this.hasReported = false;
+      },
+      closed: () => this.cancel(),
+      gap: () => this.isAsking || this.subscribeAgain(), // A report may be among the dropped frames.
+    });
+  }
+
+  delaysAny(watches) {
+    const { all = false, channels = [] } = this.delays;
+    return all || watches.some(({ channel }) => channels.includes(channel));
+  }
+
+  /** Subscribes once on each connection. The node then reports at once, and after each change. */
+  async subscribe() {
+    if (this.attempt || this.client.state !== "open") return;
+    this.attempt = new AbortController();
+    const { signal } = this.attempt;
+    this.isAsking = true;
+    const onReply = () => (this.isAsking = false);
+    try {
+      await this.client._request({ kind: "subscribe", name: "$outbox" }, { signal, onReply });
+    } catch (error) {
+      if (signal.aborted) return;
+      this.isAsking = false;
+      if (error.temporary) this.retryTimer = setTimeout(() => this.subscribeAgain(), OUTBOX_RETRY_MS);
+      this.handleReport({}); // A hook may refuse the channel. Nothing is known to wait then.
+    }
+  }
+
+  subscribeAgain() {
+    this.cancel();
+    if (this.queries.size) this.subscribe();
+  }
+
+  cancel() {
+    clearTimeout(this.retryTimer);
+    this.attempt?.abort();
+    this.attempt = null;
+    this.isAsking = false;
+  }
+
+  handleReport(delays) {
+    this.delays = delays;
+    this.hasReported = true;
+    for (const query of this.queries) query.handleOutboxReport();
   }
 }
 

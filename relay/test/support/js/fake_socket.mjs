@@ -12,6 +12,7 @@ export class FakeSocket {
     if (kind === "subscribe") {
       const recovered = body?.since && name === "complete";
       this.receive({ kind: "reply", seq, body: { offset: 0, epoch: "e", recovered } });
+      if (name === "$outbox") this.receive({ kind: "event", name, body: { all: false, channels: [] } });
     }
   }
 

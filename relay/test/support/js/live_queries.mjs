@@ -519,6 +519,77 @@ test("a replay still conflicts with the page's own subscription", async () => {
   await assert.rejects(client.subscribe(board.channel, () => {}, { last: 1 }), { code: ErrorCode.CONFLICT });
 });
 
+// --- the outbox, whose real rows test_live_queries has ----------------------------------------------------------------
+
+const report = (body) => client.socket.onmessage({ data: JSON.stringify({ kind: "event", name: "$outbox", body }) });
+const outboxRequests = (frames) => frames.filter(({ name }) => name === "$outbox");
+
+test("only the queries whose announcements wait are stale", async () => {
+  const [board, other] = [new Board(), new Board()];
+  const queries = [await watchUntilLive(board), await watchUntilLive(other)];
+  const statuses = () => queries.map((query) => query.get().status);
+  report({ channels: [board.channel] });
+  assert.deepEqual(statuses(), ["stale", "live"]);
+  report({ all: true });
+  assert.deepEqual(statuses(), ["stale", "stale"]);
+});
+
+test("when announcements wait no longer, a query is stale until it has loaded again", async () => {
+  const board = new Board();
+  const query = await watchUntilLive(board);
+  report({ all: true });
+  board.version = 1;
+  report({ all: false });
+  assert.equal(query.get().status, "stale");
+  await shows(query, "live", 1);
+});
+
+test("a query that starts while announcements wait is stale", async () => {
+  await watchUntilLive(new Board());
+  report({ all: true });
+  const board = new Board();
+  const query = watch(board);
+  await shows(query, "stale", 0);
+  await sleep(SETTLE_MS);
+  assert.ok(!query.states.some(({ status }) => status === "live"));
+});
+
+test("one subscription serves all queries, and the program sees nothing of it", async () => {
+  const frames = sentBy(client);
+  const unclaimed = [];
+  client.addEventListener("unclaimed", ({ detail }) => unclaimed.push(detail));
+  await Promise.all([watchUntilLive(new Board()), watchUntilLive(new Board())]);
+  assert.deepEqual([outboxRequests(frames).length, unclaimed], [1, []]);
+});
+
+for (const resumes of [true, false]) {
+  test(`a ${resumes ? "resumed" : "new"} session is stale until it has a report`, async () => {
+    const query = await watchUntilLive(new Board());
+    const deliver = client._onOutboxReport;
+    const held = [];
+    client._onOutboxReport = (body) => held.push(body);
+    await duringOutage(() => {}, { resumes });
+    await until("the node has reported", () => held.length);
+    await sleep(SETTLE_MS);
+    assert.equal(query.get().status, "stale");
+    deliver(held[0]);
+    await shows(query, "live", 0);
+  });
+}
+
+test("a report that may have been dropped is requested again", async () => {
+  const query = await watchUntilLive(new Board());
+  report({ all: true });
+  client.dispatchEvent(new CustomEvent("gap", { detail: { frames: 1 } }));
+  await shows(query, "live", 0);
+});
+
+test("a query is live without reports if they are refused", async () => {
+  const send = client.socket.send.bind(client.socket);
+  client.socket.send = (text) => send(text.replace("$outbox", "$refused"));
+  await watchUntilLive(new Board());
+});
+
 // --- the store -------------------------------------------------------------------------------------------------------
 
 test("the last listener to leave aborts the load and unsubscribes", async () => {
