@@ -1,11 +1,11 @@
 """Runs the guide to live queries with Django, PostgreSQL and Chromium. ``test_npm_package`` tests the module itself."""
 
-import hashlib
 import urllib.request
 
 import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.auth import hash_of
 from relay.backend import Backend, Outbox
 from relay.test.support.doubts import sample_with
 from relay.test.support.polling import wait_until
@@ -18,6 +18,7 @@ from relay.test.support.servers.postgres_process import PostgresProcess
 from relay.test.support.servers.redis_process import RedisProcess
 
 API_KEY = "relay_the-key-of-the-site-in-these-tests-0123456789"
+OPERATOR_KEY = "relay_the-key-of-the-operator-in-these-tests-012345"
 READ_PARTS = """
     const part = (selector, statusOf = (element) => element.className) => {
         const element = document.querySelector(selector);
@@ -42,6 +43,8 @@ class GuideTests(SynchronousTestCase):
         self.start_site([NodeProcess()])
         self.check_writes()
         self.check_failing_view()
+        self.check_announcement_that_waits()
+        self.check_outbox_that_cannot_be_read()
         self.check_crash_of_all_nodes()
         self.check_page_that_opens_during_an_outage()
         self.check_announcement_without_the_outbox()
@@ -51,6 +54,7 @@ class GuideTests(SynchronousTestCase):
     def test_cluster(self):
         self.start_site(list(ClusterProcesses().nodes.values()))
         self.check_writes()
+        self.check_announcement_that_waits()
         self.check_crash_of_all_nodes()
 
     def test_two_redis_nodes(self):
@@ -58,6 +62,7 @@ class GuideTests(SynchronousTestCase):
         settings = {"store": {"kind": "redis"}, "redis": {"address": redis.address}}
         self.start_site([NodeProcess(settings), NodeProcess(settings)])
         self.check_writes()
+        self.check_announcement_that_waits()
         self.check_crash_of_all_nodes()
 
     def test_recipes_with_the_newest_libraries(self):
@@ -80,10 +85,13 @@ class GuideTests(SynchronousTestCase):
 
         config = yaml.safe_load(sample_with(GUIDE, "bridges:").code.replace("8000", str(self.site.port)))
         [listener] = config.pop("listeners")
-        key = {"name": "site", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "publish"}
-        key["may_log_out"] = True
+        keys = [
+            {"name": "site", "hash": hash_of(API_KEY), "role": "publish", "may_log_out": True},
+            {"name": "operator", "hash": hash_of(OPERATOR_KEY), "role": "admin"},
+        ]
+        config |= {"api": {"keys": keys}, "queues": [{"pattern": "small", "messages_max": 1}]}
         for node in nodes:
-            node.config = merged(node.config, config | {"api": {"keys": [key]}})
+            node.config = merged(node.config, config)
             node.config["listeners"] = [listener | {"address": f"127.0.0.1:{node.web}"}]
             node.environment = {"DATABASE_URL": postgres.dsn}
         self.start_nodes()
@@ -132,6 +140,29 @@ class GuideTests(SynchronousTestCase):
         self.vote()
         self.expect("stale", votes)
         self.site.failing.unlink()
+        self.expect("live", self.stored_votes())
+
+    def check_announcement_that_waits(self):
+        """It follows a job for a full queue in its partition."""
+        outbox = Outbox(self.database)
+        outbox.drop_trigger("boards_card", "board.{board_id}")
+        with self.database.transaction():
+            outbox.enqueue("small", "fits", partition=1)
+            outbox.enqueue("small", "waits", partition=1)
+            outbox.publish("board.7", "changed", partition=1)
+        self.expect("stale", self.stored_votes())
+
+        self.vote()
+        with Backend(self.nodes[0].page, api_key=OPERATOR_KEY) as operator:
+            operator.request("queue.purge", queue="small")
+        self.expect("live", self.stored_votes())
+        outbox.create_trigger("boards_card", "board.{board_id}")
+
+    def check_outbox_that_cannot_be_read(self):
+        with self.database.transaction():
+            self.database.execute("LOCK TABLE relay_outbox")
+            self.expect("stale", self.stored_votes())
+            self.vote()
         self.expect("live", self.stored_votes())
 
     def check_crash_of_all_nodes(self):
