@@ -21,6 +21,7 @@ from relay.core.queues.tracking.ends import PAGE_RECORDS, JobEnd, end_log_of
 from relay.core.queues.tracking.labels import handle_digest_of
 from relay.interfaces.records import QueueItem, is_end
 from relay.util.timer_wheel import TimerCall
+from relay.wire.job_tracking import FIRST_TICKET
 
 if TYPE_CHECKING:
     from relay.core.queues.registry import QueueRegistry
@@ -34,10 +35,15 @@ _ENTRY: Final = struct.Struct(f"<{_PREFIX_BYTES}sq")
 
 
 class _Index:
-    """The tracked jobs of one queue, up to the job ``last_job`` and the record ``last_end`` of its end log."""
+    """The tracked jobs of one queue, up to the job ``last_job`` and the record ``last_end`` of its end log.
+
+    Attributes:
+        cancelled_tickets: The tickets of the jobs that were cancelled in their outbox, by digest.
+    """
 
     def __init__(self) -> None:
         self.entries = bytearray()
+        self.cancelled_tickets: dict[str, int] = {}
         self.last_job = 0
         self.last_end = 0
         self.reading = DeferredLock()
@@ -45,7 +51,9 @@ class _Index:
         self.last_complete_pass = 0
 
     def add(self, digest: str, number: int) -> None:
-        if digest:
+        if number >= FIRST_TICKET:
+            self.cancelled_tickets[digest] = number
+        elif digest:
             self.entries += _ENTRY.pack(_prefix_of(digest), number)
 
     def find(self, digest: str) -> int:
@@ -82,7 +90,8 @@ class Tickets:
                 del self._indexes[key]  # Anybody can make up a handle, so an empty queue's name must not stay.
             elif self._expiry.bucket is None:
                 self._registry.wheel.add(self._expiry, LIFETIME_S)
-        return index.find(digest)
+        # A source that crashes just after a cancellation can still enqueue the job, which must then be found.
+        return index.find(digest) or index.cancelled_tickets.get(digest, 0)
 
     async def record_cancellation(self, realm: str, name: str, ticket: int, digest: str) -> None:
         """Store that a job was cancelled before it was enqueued. Its ticket is its number. Raises ``RelayError``."""

@@ -213,6 +213,20 @@ class TrackedJobTests(TransactionTestCase):
         self.wait_until_empty()
         self.assertEqual(self.state_of(handle), "cancelled")
 
+    def test_job_is_cancelled_again_if_its_rows_are_read_again(self):
+        self.fill_queue()
+        with self.connection.transaction():
+            handle = self.outbox.enqueue(self.queue, track=True)
+            self.outbox.cancel_job(handle)
+            self.connection.execute("CREATE TEMPORARY TABLE undeleted AS TABLE relay_outbox")
+        self.wait_until_empty()
+        self.assertEqual(self.state_of(handle), "cancelled")
+
+        self.backend.request("queue.purge", queue=self.queue)
+        self.connection.execute("INSERT INTO relay_outbox TABLE undeleted")
+        self.wait_until_empty()
+        self.assertEqual(self.backend.request("queue.jobs", queue=self.queue)["jobs"], [])
+
     def test_cancellation_of_a_job_that_was_rolled_back_does_not_wait(self):
         with self.connection.transaction(force_rollback=True):
             handle = self.outbox.enqueue(self.queue, track=True)
@@ -383,6 +397,8 @@ class AccessModelTests(ModelCase):
             machine.log_out(source)
             machine.remove_from_channel(source, node)
             machine.cancel_job(source, node)
+        for method in ("log_out", "remove_from_channel"):
+            machine.revoke_during_an_outage(method)
         machine.write_to_a_table_with_a_trigger()
         for node in range(2):
             machine.watch_waiting_rows(node)

@@ -26,6 +26,7 @@ from relay.test.support.polling import wait_until
 from relay.test.support.servers.postgres_process import PostgresProcess
 
 QUESTIONS = ("login", "subscription token", "event after a removal", "cancellation", "name of a waiting channel")
+OUTAGE_S = 600
 METHODS = ("cancel_job", "log_out", "remove_from_channel")
 SOURCES = {
     "plain": {},
@@ -88,9 +89,19 @@ class OutboxMachine(RevocationChecks):
         with self.nodes.database.transaction():
             self.outbox(source).log_out(user)
             self.tokens[self.issue(user)] = True
-            if source == "log_out":
-                time.sleep(1)  # The node would otherwise read the row in the second of that token.
         self.nodes.wait_until_sent(source)
+
+    @rule(method=choice("log_out", "remove_from_channel"))
+    def revoke_during_an_outage(self, method):
+        user = secrets.token_hex(8)
+        fields = {"channel": "team"} if method == "remove_from_channel" else {}
+        self.tokens[self.issue(user, offset_s=-2 * OUTAGE_S, **fields)] = False
+        self.tokens[self.issue(user, offset_s=-OUTAGE_S / 2, **fields)] = True
+        written_at = time.time() - OUTAGE_S
+        payload = json.dumps({"user": user, "issuer_time_us": int(written_at * 1_000_000), **fields})
+        insert = f"INSERT INTO {method} (method, payload, created_at) VALUES (%s, %s, to_timestamp(%s))"
+        self.nodes.database.execute(insert, (method, payload, written_at))
+        self.nodes.wait_until_sent(method)
 
     @rule(source=choice(*SOURCES), node=numbers)
     def remove_from_channel(self, source, node):
