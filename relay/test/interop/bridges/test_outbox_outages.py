@@ -113,6 +113,25 @@ class OutageTests(SynchronousTestCase):
         self.redis.start()
         wait_until(lambda: not self.count_rows(), timeout_s=WAIT_S)
 
+    def test_logout_takes_effect_where_it_can_while_the_rest_of_its_transaction_waits(self):
+        def count_sessions():
+            return sum(len(node.backend.request("session.list", user="ann")["sessions"]) for node in self.nodes)
+
+        self.start_nodes(store="sqlite", allow=["log_out"])
+        for node in self.nodes:
+            self.subscribe(node)
+        self.kill_redis()
+        with self.connection.transaction():
+            self.outbox.log_out("ann")
+            self.outbox.enqueue("jobs", partition=1)
+        self.wait_for_retry()
+        self.assertLess(count_sessions(), 2)
+        self.assertEqual(self.count_rows(), 2)
+
+        self.redis.start()
+        wait_until(lambda: not self.count_rows(), timeout_s=WAIT_S)
+        self.assertEqual(count_sessions(), 0)
+
     def test_node_that_has_stopped_is_not_unreachable(self):
         self.start_nodes(store="sqlite")
         self.nodes[1].stop()

@@ -229,7 +229,7 @@ class ReportTests(WaitingTestCase):
 
         [problem] = self.source.problems()
         self.assertIn("the user 'ann'", problem.message)
-        self.assertIn("store.user_bytes_max", problem.message)
+        self.assertIn("consume $inbox", problem.message)
         self.assertNotIn("ann", problem.describe_publicly()["message"])
         self.errors.clear()
         await self.expect(1)

@@ -74,6 +74,10 @@ class CheckTests(SetupTestCase):
         self.patch(postgres_check, "VERSION_MIN", 99)
         self.assert_reported("upgrade it to 99")
 
+    def test_table_without_the_time_that_keeps_keys_unique(self):
+        self.execute("ALTER TABLE box DROP created_at")
+        self.assert_reported("ADD created_at")
+
     def test_missing_table(self):
         self.execute("DROP TABLE box")
         self.assert_reported("create it with Outbox.create_table()")
