@@ -88,6 +88,23 @@ def values(outside, topic):
     return [message.value for message in outside.taken(topic)]
 
 
+# --- Kafka and NATS
+
+
+def recreated_topic(case, broker, outside):
+    """A message is no repetition of the one that had its number in a former topic of the same name."""
+    outside.make("again", read=False)
+    with connected(bridge(broker, [{"name": "again", "topic": "again", "queue": "again"}])) as node:
+        outside.put("again", [Sent(b"same", "key")])
+        node.wait_for_metrics(lambda: metric(node, "delivered_total", "again") == 1)
+        node.stop()
+        outside.delete("again")
+        outside.make("again", read=False)
+        outside.put("again", [Sent(b"same", "key")])
+        node.start()
+        case.assertEqual(consume(node, "again", 2), ["same", "same"])
+
+
 # --- Kafka
 
 

@@ -331,13 +331,13 @@ def round_trip_routes(**more: object) -> dict[str, list[dict[str, Any]]]:
 
 class BrokerTests(SynchronousTestCase):
     def test_kafka_bridge_works(self):
-        edge_cases = (edge.kafka_rejected_batches, edge.kafka_waiting_source)
+        edge_cases = (edge.kafka_rejected_batches, edge.kafka_waiting_source, edge.recreated_topic)
         BridgeScenario(self, "kafka", sinks=[BY_HEADER]).run(check_late_topic, check_rebalance, edge_cases=edge_cases)
 
     def test_nats_bridge_works(self):
         routes = round_trip_routes(jetstream=False)
         routes["sinks"].append({"name": "denied", "channel": "denied.*"})
-        edge_cases = (edge.nats_existing_consumer, edge.nats_unanswered_subjects)
+        edge_cases = (edge.nats_existing_consumer, edge.nats_unanswered_subjects, edge.recreated_topic)
         BridgeScenario(self, "nats", **routes).run(
             check_late_topic, check_exchanges, check_denied_subject, edge_cases=edge_cases
         )

@@ -83,6 +83,11 @@ class KafkaOutside(Outside):
         for future in futures.values():
             future.result()
 
+    def delete(self, topic: str) -> None:
+        admin = self._kafka.admin.AdminClient(self.settings)
+        admin.delete_topics([topic], request_timeout=WAIT_S)[topic].result()
+        self._producer = self._kafka.Producer(self.settings | {"enable.idempotence": True})  # It knows the old topic.
+
     def put(self, topic: str, messages: Sequence[Sent]) -> None:
         errors: list[object] = []
         for message in messages:
@@ -160,6 +165,9 @@ class NatsOutside(Outside):
                 await streams.add_stream(name=topic.replace(".", "-").replace("*", "x"), subjects=[topic])
 
         self.run(work)
+
+    def delete(self, topic: str) -> None:
+        self.run(lambda streams: streams.delete_stream(topic))
 
     def put(self, topic: str, messages: Sequence[Sent]) -> None:
         async def work(streams: Any) -> None:
