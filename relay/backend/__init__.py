@@ -20,6 +20,8 @@ It needs no Twisted. ``Backend`` blocks, and ``AsyncBackend`` is for asyncio. ``
     outbox                      sends messages as part of a PostgreSQL transaction
     _drivers                    runs the outbox's statement with any supported database library
     _triggers                   writes the SQL of the triggers that announce a table's changes
+    _trigger_function           writes the function that those triggers run
+    _quoting                    quotes names and texts for both
     webhooks                    verifies the requests that a node sends to the back end
     worker                      runs job handlers, in threads or on an event loop
     _threads                    the threads in which those handlers run

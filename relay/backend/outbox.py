@@ -57,13 +57,16 @@ class Outbox:
     def create_trigger(self, table: str, channel: str) -> Any:
         """Publish the text ``changed`` whenever a statement changes rows of ``table``, for example in a migration.
 
-        Each statement announces the channels of its old and new rows, once for all rows that share one. Values are
-        escaped as by ``to_segment``, and a row is skipped if a value is null or makes the name too long. ``TRUNCATE``
-        and writes that name one of the table's partitions are not announced.
+        Each statement announces the channels of its old and new rows, also if it is a ``TRUNCATE``, names a partition
+        or is replicated. Values are escaped as by ``to_segment``, and a row is skipped if a value is null or makes the
+        name too long. A table can have triggers for several channels, and creating one again is harmless.
 
-        The trigger runs with the rights of the role that creates it, so writers need none on the outbox. Writes fail
-        if the outbox or a named column is missing, so drop the trigger before you rename or remove either. A table can
-        have triggers for several channels, and creating one again is harmless.
+        The trigger runs with the rights of the role that creates it, so writers need none on the outbox. That role must
+        own the table, and be able to insert into the outbox. If the trigger cannot serve the table, the call raises the
+        driver's error with the reason.
+
+        Columns can be renamed. Writes fail if the outbox or a named column is missing, so drop the trigger before you
+        remove either.
 
         Args:
             table: ``TABLE`` or ``SCHEMA.TABLE``, without quotes.
@@ -73,7 +76,10 @@ class Outbox:
         return execute(self._connection, Trigger(table, channel, self._table).create_statement())
 
     def drop_trigger(self, table: str, channel: str) -> Any:
-        """Remove the trigger that ``create_trigger`` has created with these arguments, if there is one."""
+        """Remove the trigger that ``create_trigger`` has created with these arguments, if there is one.
+
+        A column that has been renamed since can be given with either name.
+        """
         return execute(self._connection, Trigger(table, channel, self._table).drop_statement())
 
     def publish(self, channel: str, value: Any, *, partition: int = 0, **options: Any) -> Any:

@@ -148,6 +148,16 @@ WEEKLY_PARTS = frozenset(
         *(f"test_data_formats.Format{number}{kind}Tests" for number in range(2, 9) for kind in ("Node", "Cluster")),
         *(f"test_data_formats.Format{number}RedisTests" for number in range(3, 9)),
         *(f"test_data_formats.Format{number}RedisStoreTests" for number in range(4, 9)),
+        # Triggers on the oldest and the newest PostgreSQL, from conda-forge:
+        *(
+            f"test_outbox_triggers.{version}{subject}Tests"
+            for version in ("Oldest", "Newest")
+            for subject in (
+                *("Announcement", "Partition", "Migration", "PartitionedMigration", "Replication"),
+                *("Unsupported", "EarlierRelease", "Value", "RowValue", "Permission"),
+            )
+        ),
+        "test_outbox_triggers.NewestLocaleTests",
         # Samples of campaigns:
         "test_ageing.SampleTests",
         "test_faults.SampleTests.test_flood_of_a_clusters_small_volumes_stops_nobody_else_and_can_be_purged",

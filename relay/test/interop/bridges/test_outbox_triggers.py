@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import functools
+import signal
 
 import asyncpg
 import psycopg
@@ -13,10 +14,14 @@ from sqlalchemy.orm import Session
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Outbox, to_segment
+from relay.backend._trigger_function import REMEMBERED_BYTES_MAX
 from relay.errors import BadName, ConfigError, Denied
+from relay.test.support.paths import TESTS
+from relay.test.support.polling import wait_until
 from relay.test.support.servers.postgres_process import PostgresProcess
 
 OLDEST_POSTGRES = "postgresql=12"
+NEWEST_POSTGRES = "postgresql=18"
 BOARD = "board.{board_id}"
 ODD_TABLE = 'it\'s "odd" 100%s :name $1 $$ {x} \\'
 ODD_COLUMN = "a.b'; --\" %s :name $$ \\"
@@ -30,6 +35,23 @@ SCHEMA = """
     INSERT INTO board VALUES (1), (2), (3);
     INSERT INTO card (board_id) SELECT 1 + mod(number, 2) FROM generate_series(1, 100) AS number;
 """
+PARTITIONED = """
+    CREATE TABLE note (board_id int, year int) PARTITION BY LIST (year);
+    CREATE TABLE note_1 PARTITION OF note FOR VALUES IN (1);
+    CREATE TABLE note_2 PARTITION OF note FOR VALUES IN (2) PARTITION BY LIST (board_id);
+    CREATE TABLE note_2_all PARTITION OF note_2 DEFAULT;
+    INSERT INTO note VALUES (1, 1), (1, 1), (2, 2), (2, 2);
+"""
+MERGE = """
+    MERGE INTO card USING (VALUES (1), (3)) AS given (id) ON board_id = id
+    WHEN MATCHED THEN DELETE WHEN NOT MATCHED THEN INSERT VALUES (id)
+"""
+RELAYS_OBJECTS = """
+    SELECT name FROM (
+        SELECT proname FROM pg_proc UNION ALL SELECT tgname FROM pg_trigger
+        UNION ALL SELECT conname FROM pg_constraint UNION ALL SELECT relname FROM pg_class
+    ) AS names (name) WHERE starts_with(name, 'relay_announce')
+"""
 FUNCTIONS = "SELECT oid::regprocedure::text FROM pg_proc WHERE starts_with(proname, 'relay_')"
 
 
@@ -40,7 +62,11 @@ def shared_database(package):
     atexit.register(postgres.close)
     with postgres.start().connect() as connection:
         connection.execute("CREATE ROLE clerk; CREATE ROLE migrator")
-    return postgres
+        connection.execute("ALTER SYSTEM SET wal_level = logical")
+        connection.execute("ALTER SYSTEM SET fsync = off")
+        connection.execute("ALTER SYSTEM SET wal_retrieve_retry_interval = '100ms'")
+    postgres.end(signal.SIGINT)
+    return postgres.start()
 
 
 class TriggerTestCase(SynchronousTestCase):
@@ -48,18 +74,32 @@ class TriggerTestCase(SynchronousTestCase):
 
     def setUp(self):
         self.postgres = shared_database(self.package)
-        self.connection = self.postgres.connect()
-        self.addCleanup(self.connection.close)
+        self.connection = self.connect()
         self.execute = self.connection.execute
         self.execute(SCHEMA)
         self.outbox = Outbox(self.connection)
         self.outbox.create_table()
 
+    def connect(self, **parameters):
+        connection = psycopg.connect(self.postgres.dsn, autocommit=True, **parameters)
+        self.addCleanup(connection.close)
+        return connection
+
+    def assert_refused(self, error_class, text, table, channel=BOARD, outbox="relay_outbox"):
+        """Check that a trigger is refused with ``text``, and leaves nothing behind."""
+        objects = self.execute(RELAYS_OBJECTS).fetchall()
+        error = self.assertRaises(error_class, Outbox(self.connection, outbox).create_trigger, table, channel)
+        self.assertIn(text, error.diag.message_primary)
+        self.assertCountEqual(self.execute(RELAYS_OBJECTS).fetchall(), objects)
+
+    def announced(self):
+        return sorted(channel for (channel,) in self.execute("SELECT payload ->> 'channel' FROM public.relay_outbox"))
+
     def announced_by(self, statement, *parameters, connection=None):
         """Execute a statement, and return the sorted channels that it has announced."""
         self.execute("DELETE FROM public.relay_outbox")
         (connection or self.connection).execute(statement, parameters or None)
-        return sorted(channel for (channel,) in self.execute("SELECT payload ->> 'channel' FROM public.relay_outbox"))
+        return self.announced()
 
     def create_odd_table(self):
         """Create a table with odd names, and return a statement that inserts a row."""
@@ -93,11 +133,60 @@ class AnnouncementTests(TriggerTestCase):
     def test_statement_that_changes_no_row(self):
         self.assertEqual(self.announced_by("UPDATE card SET votes = 1 WHERE false"), [])
 
-    def test_partitioned_table(self):
-        self.execute("CREATE TABLE note (board_id int) PARTITION BY LIST (board_id)")
-        self.execute("CREATE TABLE other_notes PARTITION OF note DEFAULT")
-        self.outbox.create_trigger("note", BOARD)
-        self.assertEqual(self.announced_by("INSERT INTO note VALUES (7)"), ["board.7"])
+    def test_truncate(self):
+        self.assertEqual(self.announced_by("TRUNCATE card"), ["board.1", "board.2"])
+
+    def test_truncate_that_cascades(self):
+        self.assertEqual(self.announced_by("TRUNCATE board CASCADE"), ["board.1", "board.2"])
+
+    def test_truncate_with_a_channel_without_columns(self):
+        self.outbox.create_trigger("card", "cards")
+        self.assertIn("cards", self.announced_by("TRUNCATE card"))
+        self.assertEqual(self.announced_by("TRUNCATE card"), [])
+
+    def test_copy(self):
+        with self.connection.cursor().copy("COPY card (board_id) FROM STDIN") as copy:
+            copy.write("3\n3\n")
+        self.assertEqual(self.announced(), ["board.3"])
+
+    def test_upsert(self):
+        self.outbox.create_trigger("board", "title.{id}")
+        upsert = "INSERT INTO board VALUES (3), (4) ON CONFLICT (id) DO UPDATE SET id = 5"
+        self.assertEqual(self.announced_by(upsert), ["title.3", "title.4", "title.5"])
+
+    def test_merge(self):
+        if self.connection.info.server_version < 150000:
+            self.assertRaises(errors.SyntaxError, self.execute, MERGE)
+        else:
+            self.assertEqual(self.announced_by(MERGE), ["board.1", "board.3"])
+
+    def test_writes_in_a_with_clause(self):
+        move = "WITH gone AS (DELETE FROM card WHERE board_id = 1 RETURNING 3) INSERT INTO card TABLE gone"
+        self.assertEqual(self.announced_by(move), ["board.1", "board.3"])
+
+    def test_write_through_a_view(self):
+        self.execute("CREATE VIEW first_cards AS SELECT * FROM card WHERE board_id = 1")
+        self.assertEqual(self.announced_by("DELETE FROM first_cards"), ["board.1"])
+
+    def test_writer_in_the_role_of_a_replica(self):
+        self.execute("SET session_replication_role = replica")
+        self.assertEqual(self.announced_by("INSERT INTO card VALUES (3)"), ["board.3"])
+        self.assertEqual(self.announced_by("UPDATE card SET board_id = 3 WHERE board_id = 1"), ["board.1", "board.3"])
+        self.assertEqual(self.announced_by("DELETE FROM card WHERE board_id = 2"), ["board.2"])
+        self.assertEqual(self.announced_by("TRUNCATE card"), ["board.3"])
+
+    def test_table_cannot_get_a_parent_whose_writes_would_be_missed(self):
+        self.execute("CREATE TABLE whole (LIKE card) PARTITION BY LIST (board_id); CREATE TABLE base (LIKE card)")
+        for statement in ("ALTER TABLE whole ATTACH PARTITION card DEFAULT", "ALTER TABLE card INHERIT base"):
+            self.assertRaises(errors.FeatureNotSupported, self.execute, statement)
+
+    def test_trial_at_the_creation_leaves_no_row_and_no_setting(self):
+        with self.connection.transaction():
+            self.execute("SET LOCAL DateStyle = German")
+            settings = self.execute("SHOW ALL").fetchall()
+            self.outbox.create_trigger("card", BOARD)
+            self.assertEqual(self.execute("SHOW ALL").fetchall(), settings)
+        self.assertEqual(self.announced(), [])
 
     def test_several_triggers_and_columns(self):
         self.outbox.create_trigger("card", "cards")
@@ -134,13 +223,352 @@ class AnnouncementTests(TriggerTestCase):
         self.outbox.drop_trigger("card", BOARD)
         self.execute("DELETE FROM card")
 
-    def test_missing_column_fails_the_write(self):
-        self.execute("ALTER TABLE card RENAME board_id TO list_id")
-        self.assertRaises(errors.UndefinedColumn, self.execute, "DELETE FROM card")
+    def test_drop_leaves_nothing(self):
+        self.outbox.drop_trigger("card", BOARD)
+        self.assertEqual(self.execute(RELAYS_OBJECTS).fetchall(), [])
 
-    def test_missing_column_or_outbox_fails_the_creation(self):
-        self.assertRaises(errors.UndefinedColumn, self.outbox.create_trigger, "card", "board.{board}")
-        self.assertRaises(errors.UndefinedTable, Outbox(self.connection, "missing").create_trigger, "card", BOARD)
+    def test_name_of_a_renamed_table_can_be_used_again(self):
+        self.execute("ALTER TABLE card RENAME TO old_card; CREATE TABLE card (LIKE old_card INCLUDING ALL)")
+        self.outbox.create_trigger("card", BOARD)
+        for table in ("card", "old_card"):
+            self.assertEqual(self.announced_by(f"INSERT INTO {table} VALUES (1)"), ["board.1"])
+
+    def test_copy_can_replace_the_table(self):
+        self.execute("CREATE TABLE new (LIKE card INCLUDING ALL); DROP TABLE card; ALTER TABLE new RENAME TO card")
+        self.outbox.create_trigger("card", BOARD)
+        self.assertEqual(self.announced_by("INSERT INTO card VALUES (1)"), ["board.1"])
+
+
+class PartitionTests(TriggerTestCase):
+    def setUp(self):
+        super().setUp()
+        self.execute(PARTITIONED)
+        self.outbox.create_trigger("note", BOARD)
+
+    def test_write_to_the_parent_announces_each_channel_once(self):
+        self.assertEqual(self.announced_by("UPDATE note SET year = year"), ["board.1", "board.2"])
+
+    def test_write_to_a_partition(self):
+        for table in ("note_2", "note_2_all"):
+            self.assertEqual(self.announced_by(f"INSERT INTO {table} VALUES (7, 2)"), ["board.7"])
+
+    def test_row_that_changes_its_partition(self):
+        move = "UPDATE note SET board_id = 3, year = 2 WHERE year = 1"
+        self.assertEqual(self.announced_by(move), ["board.1", "board.3"])
+
+    def test_later_partition(self):
+        self.execute("CREATE TABLE note_3 PARTITION OF note FOR VALUES IN (3)")
+        self.assertEqual(self.announced_by("INSERT INTO note_3 VALUES (7, 3)"), ["board.7"])
+        self.assertIn("board.7", self.announced_by("TRUNCATE note"))
+
+    def test_attached_partition_with_its_columns_in_another_order(self):
+        self.execute("CREATE TABLE note_3 (year int, board_id int)")
+        self.execute("ALTER TABLE note ATTACH PARTITION note_3 FOR VALUES IN (3)")
+        self.assertEqual(self.announced_by("INSERT INTO note_3 VALUES (3, 7)"), ["board.7"])
+
+    def test_truncate_of_a_partition(self):
+        self.assertEqual(self.announced_by("TRUNCATE note_2_all"), ["board.2"])
+
+    def test_creating_again_covers_the_truncation_of_a_later_partition(self):
+        self.execute("CREATE TABLE note_3 PARTITION OF note FOR VALUES IN (3); INSERT INTO note VALUES (7, 3)")
+        self.outbox.create_trigger("note", BOARD)
+        self.assertEqual(self.announced_by("TRUNCATE note_3"), ["board.7"])
+
+    def test_writer_in_the_role_of_a_replica(self):
+        self.execute("SET session_replication_role = replica")
+        self.assertEqual(self.announced_by("DELETE FROM note_2_all"), ["board.2"])
+
+    def test_detached_partition_announces_nothing(self):
+        self.execute("ALTER TABLE note DETACH PARTITION note_1; ALTER TABLE note_1 DROP board_id")
+        self.assertEqual(self.announced_by("UPDATE note_1 SET year = 5; TRUNCATE note_1"), [])
+
+    def test_drop_leaves_nothing(self):
+        self.execute("ALTER TABLE note DETACH PARTITION note_1")
+        self.outbox.drop_trigger("note", BOARD)
+        self.assertEqual(self.execute(RELAYS_OBJECTS).fetchall(), [])
+
+    def test_trigger_on_a_partition_sees_a_write_to_the_parent(self):
+        for table in ("note_2", "note_2_all"):
+            self.outbox.create_trigger(table, f"{table}.{{board_id}}")
+        self.assertEqual(self.announced_by("DELETE FROM note"), ["board.1", "board.2", "note_2.2", "note_2_all.2"])
+
+    def test_dropping_a_partitions_trigger_leaves_that_of_the_parent(self):
+        self.outbox.create_trigger("note_1", BOARD)
+        self.outbox.drop_trigger("note_1", BOARD)
+        self.assertEqual(self.announced_by("DELETE FROM note_1"), ["board.1"])
+
+    def test_trigger_on_an_inheriting_table_sees_a_write_to_the_parent(self):
+        self.execute("CREATE TABLE heir () INHERITS (card); INSERT INTO heir VALUES (7)")
+        self.outbox.create_trigger("heir", BOARD)
+        self.assertEqual(self.announced_by("DELETE FROM card"), ["board.7"])
+
+    def test_channel_without_columns(self):
+        self.outbox.create_trigger("note", "notes")
+        self.assertEqual(self.announced_by("DELETE FROM note"), ["board.1", "board.2", "notes"])
+
+    def test_announcement_that_was_rolled_back_is_made_again(self):
+        insert = "INSERT INTO note VALUES (7, 1)"
+        announced = self.announced_by(f"BEGIN; SAVEPOINT early; {insert}; ROLLBACK TO early; {insert}; COMMIT")
+        self.assertEqual(announced, ["board.7"])
+
+    def test_list_of_another_transaction_hides_nothing(self):
+        [(function,)] = self.execute(FUNCTIONS)
+        setting = "relay." + function.removesuffix("()")
+        with self.connection.transaction():
+            self.execute("INSERT INTO note VALUES (7, 1)")
+            self.execute("SELECT set_config(%s, current_setting(%s), false)", [setting, setting])
+        self.assertEqual(self.announced_by("INSERT INTO note VALUES (7, 1)"), ["board.7"])
+
+    def test_more_channels_than_a_transaction_remembers(self):
+        [(function,)] = self.execute(FUNCTIONS)
+        with self.connection.transaction():
+            announced = self.announced_by("INSERT INTO note SELECT generate_series(1000001, 1002000), 1")
+            [(remembered,)] = self.execute("SELECT current_setting(%s)", ["relay." + function.removesuffix("()")])
+        self.assertEqual(len(set(announced)), 2000)
+        self.assertLess(len(remembered), REMEMBERED_BYTES_MAX)
+
+
+class MigrationTests(TriggerTestCase):
+    """A column that was dropped earlier makes a restore renumber the others."""
+
+    CREATE_TABLE = "CREATE TABLE task (gone int, board_id int, other int)"
+
+    def setUp(self):
+        super().setUp()
+        self.execute(f"{self.CREATE_TABLE}; ALTER TABLE task DROP gone")
+        self.outbox.create_trigger("task", BOARD)
+        self.assert_announces_each_change()  # The session now has plans that a migration outdates.
+
+    def assert_announces_each_change(self, column="board_id"):
+        self.assertEqual(self.announced_by(f"INSERT INTO task ({column}) VALUES ('1'), ('2')"), ["board.1", "board.2"])
+        move = f"UPDATE task SET {column} = '3' WHERE {column} = '1'"
+        self.assertEqual(self.announced_by(move), ["board.1", "board.3"])
+        self.assertEqual(self.announced_by(f"DELETE FROM task WHERE {column} = '2'"), ["board.2"])
+        self.assertEqual(set(self.announced_by("TRUNCATE task")), {"board.3"})
+
+    def test_renamed_column(self):
+        self.execute('ALTER TABLE task RENAME board_id TO "List\'s id"')
+        self.assert_announces_each_change('"List\'s id"')
+
+    def test_renamed_table_and_column(self):
+        self.execute("ALTER TABLE task RENAME board_id TO list_id; ALTER TABLE task RENAME TO job")
+        self.assertEqual(self.announced_by("INSERT INTO job VALUES (7)"), ["board.7"])
+
+    def test_one_of_two_columns_is_renamed(self):
+        self.outbox.create_trigger("task", "pair.{other}.{board_id}")
+        self.execute("ALTER TABLE task RENAME other TO second")
+        self.assertEqual(self.announced_by("INSERT INTO task VALUES (7, 8)"), ["board.7", "pair.8.7"])
+
+    def test_writer_whose_snapshot_is_older_than_the_renaming(self):
+        writer = self.connect()
+        writer.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        self.execute("ALTER TABLE task RENAME board_id TO list_id")
+        self.assertEqual(self.announced_by("INSERT INTO task VALUES (7); COMMIT", connection=writer), ["board.7"])
+
+    def test_writer_whose_snapshot_is_older_than_the_trigger(self):
+        writer = self.connect()
+        writer.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        self.outbox.create_trigger("task", "other.{other}")
+        announced = self.announced_by("INSERT INTO task VALUES (7, 8); COMMIT", connection=writer)
+        self.assertEqual(announced, ["board.7", "other.8"])
+
+    def test_renamed_column_after_a_dump_and_a_restore(self):
+        self.execute("ALTER TABLE task RENAME board_id TO list_id")
+        dump = self.postgres.run("pg_dump", "--format=custom", "--dbname", self.postgres.dsn)
+        self.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        options = ["--schema=public", "--exit-on-error", "--dbname", self.postgres.dsn]
+        self.postgres.run("pg_restore", *options, input=dump)
+        self.assert_announces_each_change("list_id")
+
+    def test_columns_that_swap_their_names_are_both_announced(self):
+        self.execute("""
+            ALTER TABLE task RENAME board_id TO spare;
+            ALTER TABLE task RENAME other TO board_id;
+            ALTER TABLE task RENAME spare TO other;
+        """)
+        self.assertEqual(self.announced_by("INSERT INTO task VALUES (7, 8)"), ["board.7", "board.8"])
+
+    def test_column_that_is_replaced(self):
+        self.execute("ALTER TABLE task DROP board_id; ALTER TABLE task ADD board_id text")
+        self.assert_announces_each_change()
+
+    def test_column_that_gets_another_type(self):
+        self.execute("ALTER TABLE task ALTER board_id TYPE text")
+        self.assert_announces_each_change()
+        self.execute("ALTER TABLE task RENAME board_id TO list_id")
+        self.assert_announces_each_change("list_id")
+
+    def test_dropped_column_fails_the_write_until_the_trigger_is_dropped(self):
+        self.execute("ALTER TABLE task DROP board_id")
+        error = self.assertRaises(errors.UndefinedColumn, self.execute, "INSERT INTO task VALUES (1)")
+        self.assertIn("drop_trigger", error.diag.message_hint)
+        self.outbox.drop_trigger("task", BOARD)
+        self.execute("INSERT INTO task VALUES (1)")
+
+    def test_creating_with_the_new_name_replaces_the_trigger(self):
+        self.execute("ALTER TABLE task RENAME board_id TO list_id")
+        self.outbox.create_trigger("task", "board.{list_id}")
+        self.assert_announces_each_change("list_id")
+
+    def test_trigger_can_be_dropped_with_the_new_name(self):
+        self.execute("ALTER TABLE task RENAME board_id TO list_id")
+        self.outbox.drop_trigger("task", "board.{list_id}")
+        self.assertEqual(self.execute(RELAYS_OBJECTS).fetchall(), [])
+
+    def test_same_channel_for_another_column_is_another_trigger(self):
+        self.outbox.create_trigger("task", "board.{other}")
+        self.assertEqual(self.announced_by("INSERT INTO task VALUES (7, 8)"), ["board.7", "board.8"])
+
+
+class PartitionedMigrationTests(MigrationTests):
+    CREATE_TABLE = """
+        CREATE TABLE task (gone int, board_id int, other int, year int) PARTITION BY LIST (year);
+        CREATE TABLE any_task PARTITION OF task DEFAULT
+    """
+
+
+class ReplicationTests(TriggerTestCase):
+    """Another database of the same server publishes its tables."""
+
+    def setUp(self):
+        super().setUp()
+        self.execute("CREATE DATABASE origin")
+        self.addCleanup(self.execute, "DROP DATABASE origin")
+        self.origin = self.connect(dbname="origin")
+        for connection in (self.connection, self.origin):
+            connection.execute("CREATE TABLE task (id int PRIMARY KEY, board_id int)")
+        self.outbox.create_trigger("task", BOARD)
+
+    def subscribe(self):
+        self.origin.execute("CREATE PUBLICATION everything FOR ALL TABLES")
+        self.origin.execute("SELECT pg_create_logical_replication_slot('copy', 'pgoutput')")
+        self.execute(f"""
+            CREATE SUBSCRIPTION copy CONNECTION 'host=127.0.0.1 port={self.postgres.port} user=postgres dbname=origin'
+            PUBLICATION everything WITH (create_slot = false)
+        """)
+        self.addCleanup(self.execute, "DROP SUBSCRIPTION copy")
+
+    def announced_after(self, statement, expected_rows):
+        """Execute a statement in the other database, and return what is announced once the rows have arrived."""
+        self.origin.execute(statement)
+        wait_until(lambda: self.execute("TABLE task").fetchall() == expected_rows, "the rows to be replicated")
+        announced = self.announced()
+        self.execute("DELETE FROM relay_outbox")
+        return announced
+
+    def test_each_kind_of_change(self):
+        self.origin.execute("INSERT INTO task VALUES (1, 1)")
+        self.subscribe()
+        self.assertEqual(self.announced_after("SELECT", [(1, 1)]), ["board.1"])
+        self.assertEqual(self.announced_after("UPDATE task SET board_id = 2", [(1, 2)]), ["board.1", "board.2"])
+        self.assertEqual(self.announced_after("INSERT INTO task VALUES (2, 3)", [(1, 2), (2, 3)]), ["board.3"])
+        self.assertEqual(self.announced_after("DELETE FROM task WHERE id = 1", [(2, 3)]), ["board.2"])
+        self.assertEqual(self.announced_after("TRUNCATE task", []), ["board.3"])
+
+    def test_outbox_that_is_replicated_too_gets_only_the_publishers_rows(self):
+        Outbox(self.origin).create_table()
+        Outbox(self.origin).create_trigger("task", BOARD)
+        self.subscribe()
+        unready = "SELECT FROM pg_subscription_rel WHERE srsubstate <> 'r'"
+        wait_until(lambda: self.execute(unready).rowcount == 0, "the tables to be copied")
+        self.assertEqual(self.announced_after("INSERT INTO task VALUES (1, 7)", [(1, 7)]), ["board.7"])
+
+
+class UnsupportedTests(TriggerTestCase):
+    FOREIGN_SERVER = "CREATE EXTENSION file_fdw; CREATE SERVER files FOREIGN DATA WRAPPER file_fdw"
+    FOREIGN_OPTIONS = "SERVER files OPTIONS (filename 'unread.csv')"
+
+    def assert_unsupported(self, text, table, channel=BOARD):
+        self.assert_refused(errors.FeatureNotSupported, text, table, channel)
+
+    def test_views(self):
+        self.execute("CREATE VIEW plain AS TABLE card; CREATE MATERIALIZED VIEW stored AS TABLE card")
+        for view in ("plain", "stored"):
+            self.assert_unsupported("is not a table", view)
+
+    def test_foreign_table(self):
+        self.execute(f"{self.FOREIGN_SERVER}; CREATE FOREIGN TABLE far (board_id int) {self.FOREIGN_OPTIONS}")
+        self.assert_unsupported("far is a foreign table", "far")
+
+    def test_foreign_partition(self):
+        self.execute(f"{PARTITIONED} {self.FOREIGN_SERVER}")
+        self.execute(f"CREATE FOREIGN TABLE far PARTITION OF note DEFAULT {self.FOREIGN_OPTIONS}")
+        self.assert_unsupported("far is a foreign table", "note")
+
+    def test_table_from_which_others_inherit(self):
+        self.execute("CREATE TABLE heir () INHERITS (card)")
+        self.assert_unsupported("inherit from it", "card")
+
+    def test_temporary_table(self):
+        self.execute("CREATE TEMPORARY TABLE draft (board_id int)")
+        self.assert_unsupported("draft is temporary", "draft")
+
+    def test_temporary_outbox(self):
+        self.execute("CREATE TEMPORARY TABLE relay_outbox (LIKE relay_outbox INCLUDING ALL)")
+        self.assert_unsupported("relay_outbox is temporary", "card")
+
+    def test_outbox_itself(self):
+        self.assert_unsupported("is the outbox", "relay_outbox", "rows")
+
+    def test_missing_outbox(self):
+        self.assert_refused(errors.UndefinedTable, "missing", "card", outbox="missing")
+
+    def test_outbox_that_would_reject_an_announcement(self):
+        self.execute("ALTER TABLE relay_outbox ADD CHECK (partition >= 0)")
+        self.assert_refused(errors.CheckViolation, "cannot insert into the outbox", "card")
+
+    def test_outbox_whose_own_trigger_needs_the_writers_search_path(self):
+        self.execute("""
+            CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM board; RETURN NULL; END';
+            CREATE TRIGGER audit AFTER INSERT ON relay_outbox EXECUTE FUNCTION audit();
+        """)
+        self.assert_refused(errors.UndefinedTable, '"board" does not exist', "card")
+
+    def test_name_that_is_no_column_of_the_rows(self):
+        for name in ("board", "ctid", "to_json"):
+            self.assert_refused(errors.UndefinedColumn, f"has no column {name}", "card", f"board.{{{name}}}")
+
+    def test_virtual_column(self):
+        add_column = "ALTER TABLE card ADD twice int GENERATED ALWAYS AS (2 * board_id) VIRTUAL"
+        if self.connection.info.server_version < 180000:
+            self.assertRaises(errors.SyntaxError, self.execute, add_column)
+        else:
+            self.execute(add_column)
+            self.assert_unsupported("make it STORED", "card", "board.{twice}")
+
+    def test_money(self):
+        self.execute("ALTER TABLE card ADD price money")
+        self.assert_unsupported("use numeric", "card", "board.{price}")
+
+    def test_type_with_a_cast_of_its_own(self):
+        self.execute("""
+            CREATE TYPE mood AS ENUM ('good');
+            CREATE FUNCTION describe(mood) RETURNS text LANGUAGE sql AS 'SELECT min(label) FROM card';
+            CREATE CAST (mood AS text) WITH FUNCTION describe;
+            CREATE DOMAIN temper AS mood;
+            ALTER TABLE card ADD temper temper;
+        """)
+        self.assert_unsupported("has a cast to text of its own", "card", "board.{temper}")
+
+
+class EarlierReleaseTests(TriggerTestCase):
+    """The table has the trigger that relay 1.1.0 has created for ``BOARD``."""
+
+    def setUp(self):
+        super().setUp()
+        self.execute((TESTS / "data" / "trigger-1.1.0.sql").read_text())
+
+    def test_trigger_still_announces(self):
+        self.assertEqual(self.announced_by("DELETE FROM card"), ["board.1", "board.2"])
+
+    def test_creating_again_replaces_it(self):
+        self.outbox.create_trigger("card", BOARD)
+        self.assertEqual(self.announced_by("INSERT INTO card VALUES (3)"), ["board.3"])
+        self.assertEqual(self.announced_by("TRUNCATE card"), ["board.1", "board.2", "board.3"])
+
+    def test_drop_removes_it(self):
+        self.outbox.drop_trigger("card", BOARD)
+        self.assertEqual(self.execute(RELAYS_OBJECTS).fetchall(), [])
 
 
 class ValueTests(TriggerTestCase):
@@ -165,6 +593,70 @@ class ValueTests(TriggerTestCase):
         insert = self.create_odd_table()
         self.outbox.create_trigger(ODD_TABLE, f"{ODD_TEXT}{{{ODD_COLUMN}}}")
         self.assertEqual(self.announced_by(insert), [f"{ODD_TEXT}7"])
+
+    def test_odd_names_stay_text_in_a_truncation(self):
+        self.execute(self.create_odd_table())
+        self.outbox.create_trigger(ODD_TABLE, f"{ODD_TEXT}{{{ODD_COLUMN}}}")
+        self.assertEqual(self.announced_by(sql.SQL("TRUNCATE {}").format(sql.Identifier(ODD_TABLE))), [f"{ODD_TEXT}7"])
+
+    def test_columns_named_like_the_functions_variables(self):
+        self.execute("CREATE TABLE words (source int, version int, value1 int, name int, changed int)")
+        self.outbox.create_trigger("words", "words.{source}{version}{value1}{name}{changed}")
+        for statement in ("INSERT INTO words VALUES (1, 2, 3, 4, 5)", "TRUNCATE words"):
+            self.assertEqual(self.announced_by(statement), ["words.12345"])
+
+    def test_stored_generated_column(self):
+        self.execute("CREATE TABLE sums (one int, twice int GENERATED ALWAYS AS (2 * one) STORED)")
+        self.outbox.create_trigger("sums", "sum.{twice}")
+        self.assertEqual(self.announced_by("INSERT INTO sums VALUES (4)"), ["sum.8"])
+
+    def test_text_of_each_type_does_not_depend_on_the_writers_settings(self):
+        self.execute("CREATE TYPE mood AS ENUM ('good'); CREATE TYPE pair AS (day date, mood mood)")
+        self.execute("CREATE DOMAIN required AS int NOT NULL")
+        writer = self.connect()
+        writer.execute("""
+            SET DateStyle = German; SET TIME ZONE 9; SET IntervalStyle = iso_8601; SET extra_float_digits = -10;
+            SET bytea_output = escape; SET standard_conforming_strings = off; SET quote_all_identifiers = on;
+            SET array_nulls = off; SET transform_null_equals = on;
+        """)
+        [(role,)] = self.execute("SHOW session_replication_role")
+        writer.execute(f"SET session_replication_role = {role}")
+        texts = {
+            "date": "2027-01-05",
+            "timestamp": "2027-01-05 23:00:00",
+            "timestamptz": "2027-01-05 23:00:00+00",
+            "daterange": "[2027-01-05,2027-01-06)",
+            "interval": "1 day 02:00:00",
+            "float8": "0.1234567890123",
+            "numeric": "1.50",
+            "bytea": "\\x6162",
+            "boolean": "true",
+            "uuid": "123e4567-e89b-12d3-a456-426614174000",
+            "json": '{"a": 1}',
+            "point": "(1,2)",
+            "int[]": "{1,NULL}",
+            "mood": "good",
+            "pair": "(2027-01-05,good)",
+            "required": "7",
+        }
+        for number, (type_name, text) in enumerate(texts.items()):
+            self.execute(f"CREATE TABLE typed_{number} (value {type_name})")
+            self.outbox.create_trigger(f"typed_{number}", "typed.{value}")
+            self.execute(sql.SQL(f"INSERT INTO typed_{number} VALUES ({{}})").format(text))
+            for statement in (f"UPDATE typed_{number} SET value = value", f"TRUNCATE typed_{number}"):
+                self.assertEqual(self.announced_by(statement, connection=writer), [f"typed.{to_segment(text)}"])
+
+
+class RowValueTests(ValueTests):
+    """The same values, as the row trigger announces them."""
+
+    def setUp(self):
+        super().setUp()
+        self.execute("SET session_replication_role = replica")
+
+    def test_value_that_quotes_another_does_not_hide_it(self):
+        labels = ['\n["a"]\n', "a"]
+        self.assertEqual(self.announced_for(*labels), sorted(f"label.{to_segment(label)}" for label in labels))
 
 
 class LocaleTests(TriggerTestCase):
@@ -199,8 +691,7 @@ class PermissionTests(TriggerTestCase):
             SET ROLE migrator;
         """)
         self.outbox.create_trigger("card", BOARD)
-        self.clerk = self.postgres.connect()
-        self.addCleanup(self.clerk.close)
+        self.clerk = self.connect()
         self.clerk.execute("SET ROLE clerk")
 
     def assert_clerk_can_write(self):
@@ -256,17 +747,100 @@ class PermissionTests(TriggerTestCase):
         """)
         self.assert_clerk_can_write()
 
+    def test_writer_who_may_only_truncate(self):
+        self.execute("GRANT TRUNCATE ON card TO clerk")
+        self.assertEqual(self.announced_by("TRUNCATE card", connection=self.clerk), ["board.1", "board.2"])
 
-class OldestAnnouncementTests(AnnouncementTests):
-    package = OLDEST_POSTGRES
+    def test_writer_without_row_security_and_an_outbox_with_a_policy(self):
+        self.execute("""
+            ALTER TABLE relay_outbox ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+            CREATE POLICY everything ON relay_outbox USING (true);
+        """)
+        self.clerk.execute("SET row_security = off")
+        self.assert_clerk_can_write()
+
+    def test_owner_of_a_partitioned_table(self):
+        self.execute(f"{PARTITIONED} GRANT DELETE ON note_2_all TO clerk")
+        if self.connection.info.server_version == 120003:  # conda-forge has no later release of that version.
+            self.assert_refused(errors.FeatureNotSupported, "install its latest minor release", "note")
+            self.execute("RESET ROLE")
+        self.outbox.create_trigger("note", BOARD)
+        self.assertEqual(self.announced_by("DELETE FROM note_2_all", connection=self.clerk), ["board.2"])
+        self.execute("RESET ROLE; SET session_replication_role = replica")
+        self.assertEqual(self.announced_by("DELETE FROM note_1"), ["board.1"])
+
+    def test_owner_can_add_a_partition_after_another_role_has_created_the_trigger(self):
+        self.execute(f"{PARTITIONED} RESET ROLE")
+        self.outbox.create_trigger("note", BOARD)
+        self.execute("SET ROLE migrator; CREATE TABLE note_3 PARTITION OF note FOR VALUES IN (3)")
+        self.assertEqual(self.announced_by("INSERT INTO note_3 VALUES (7, 3)"), ["board.7"])
+
+    def test_partition_of_another_owner_in_a_renamed_table(self):
+        self.execute(f"{PARTITIONED} RESET ROLE")
+        self.outbox.create_trigger("note", BOARD)
+        self.execute("ALTER TABLE note_1 OWNER TO clerk; ALTER TABLE note RENAME TO memo")
+        self.assertEqual(self.announced_by("DELETE FROM note_1"), ["board.1"])
+
+    def test_older_snapshot_does_not_let_the_function_run_on_another_table(self):
+        self.execute("GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO clerk")
+        self.execute("RESET ROLE; GRANT CREATE ON SCHEMA public TO clerk")
+        [(function,)] = self.execute(FUNCTIONS)
+        self.clerk.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        self.execute(f"""
+            SET ROLE clerk;
+            CREATE TABLE own (board_id int);
+            CREATE TRIGGER own AFTER INSERT ON own REFERENCING NEW TABLE AS new_rows EXECUTE FUNCTION {function};
+        """)
+        self.assertRaises(errors.InsufficientPrivilege, self.clerk.execute, "INSERT INTO own VALUES (9)")
+
+    def test_creator_who_may_not_insert_into_the_outbox(self):
+        self.execute("REVOKE INSERT ON relay_outbox FROM migrator")
+        self.assert_refused(errors.InsufficientPrivilege, "migrator cannot insert into the outbox", "card", "cards")
+
+    def test_creator_who_may_not_use_the_outboxs_sequence(self):
+        self.execute("RESET ROLE; ALTER TABLE relay_outbox OWNER TO postgres; GRANT INSERT ON relay_outbox TO migrator")
+        self.execute("SET ROLE migrator")
+        self.assert_refused(errors.InsufficientPrivilege, "relay_outbox_id_seq", "card", "cards")
+
+    def test_creator_who_may_not_read_the_table(self):
+        self.execute("REVOKE SELECT ON card FROM migrator")
+        self.assert_refused(errors.InsufficientPrivilege, "table card", "card", "label.{label}")
+
+    def test_creator_who_does_not_own_the_table(self):
+        self.execute("RESET ROLE; GRANT ALL ON board TO migrator; SET ROLE migrator")
+        self.assert_refused(errors.FeatureNotSupported, "create the trigger as postgres", "board", "boards")
+
+    def test_creator_from_whom_a_policy_hides_rows(self):
+        self.execute("ALTER TABLE card ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
+        self.assert_refused(errors.FeatureNotSupported, "BYPASSRLS", "card", "cards")
+
+    def test_policy_that_is_forced_later_fails_a_truncation_that_it_would_hide(self):
+        self.execute("ALTER TABLE card ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
+        error = self.assertRaises(errors.InsufficientPrivilege, self.execute, "TRUNCATE card")
+        self.assertIn("Use DELETE", error.diag.message_hint)
+
+    def test_policy_for_the_writers_hides_nothing(self):
+        self.execute("ALTER TABLE card ENABLE ROW LEVEL SECURITY; GRANT TRUNCATE ON card TO clerk")
+        self.outbox.create_trigger("card", BOARD)
+        self.assertEqual(self.announced_by("TRUNCATE card", connection=self.clerk), ["board.1", "board.2"])
 
 
-class OldestValueTests(ValueTests):
-    package = OLDEST_POSTGRES
+def add_versions(*bases):
+    """Add subclasses that run on the oldest and the newest PostgreSQL. The weekly suite lists them by name."""
+    for label, package in (("Oldest", OLDEST_POSTGRES), ("Newest", NEWEST_POSTGRES)):
+        for base in bases:
+            name = label + base.__name__
+            globals()[name] = type(name, (base,), {"package": package, "__module__": __name__})
 
 
-class OldestPermissionTests(PermissionTests):
-    package = OLDEST_POSTGRES
+add_versions(AnnouncementTests, PartitionTests, MigrationTests, PartitionedMigrationTests, ReplicationTests)
+add_versions(UnsupportedTests, EarlierReleaseTests, ValueTests, RowValueTests, PermissionTests)
+
+
+class NewestLocaleTests(LocaleTests):
+    """conda-forge's PostgreSQL 12 lacks ICU."""
+
+    package = NEWEST_POSTGRES
 
 
 class DriverTests(TriggerTestCase):

@@ -47,6 +47,11 @@ class PostgresProcess(ServerProcess):
         """Return a new connection in autocommit mode."""
         return psycopg.connect(self.dsn, autocommit=True)
 
+    def run(self, program, *arguments, input=None):
+        """Run one of this version's programs, such as ``pg_dump``, and return its output."""
+        command = [self._programs / program, *arguments]
+        return subprocess.run(command, input=input, stdout=subprocess.PIPE, check=True).stdout
+
     def kill(self):
         """Kill all of the server's processes."""
         self.send(signal.SIGSTOP)  # It must not fork while its children are being listed.
