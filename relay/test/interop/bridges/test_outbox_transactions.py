@@ -180,8 +180,10 @@ class TrackedJobTests(TransactionTestCase):
 
     def test_old_row_that_waits_is_not_gone(self):
         self.fill_queue()
-        handle = self.outbox.enqueue(self.queue, track=True)
-        self.assertEqual(self.state_of(written_long_ago(handle)), "waiting")
+        handle = written_long_ago(self.outbox.enqueue(self.queue, track=True))
+        # Until the source reads, no job is gone.
+        wait_until(lambda: self.state_of(handle.replace(self.queue, "another")) == "gone")
+        self.assertEqual(self.state_of(handle), "waiting")
 
     def test_job_that_was_rolled_back_is_gone_in_the_end(self):
         with self.connection.transaction(force_rollback=True):
