@@ -11,7 +11,8 @@ The text is a template for PostgreSQL's ``format``, whose arguments are known on
 2. the function's name without its schema, with which the names of its triggers and markers begin;
 3. the watched table's schema and name, as an array;
 4. the name of that table's owner;
-5. and the following: the number of each column, with which the usual call avoids looking up its marker.
+5. whether this is PostgreSQL 14 or later;
+6. and the following: the number of each column, with which the usual call avoids looking up its marker.
 """
 
 from __future__ import annotations
@@ -53,11 +54,14 @@ COLUMN_MARKED_BY_INDEX: Final = f"""(
         WHERE relname = {{marker}} OFFSET 0
     ) AS indexes WHERE pg_partition_root(indrelid) = pg_partition_root({{table}}) LIMIT 1)"""
 """The same for a partitioned table, or one of its partitions."""
-# After a restore, no column may have this number, and asking for its name would be an error. The question for a
-# privilege is answered with null then. PostgreSQL 12 and 13 look at the column only if the table does not grant it.
-_KEEPS_NUMBER_AND_NAME: Final = f"""
-    CASE WHEN has_column_privilege('public', TG_RELID, {{number}}, 'SELECT WITH GRANT OPTION') IS NOT NULL
-    THEN {_COLUMN_NAME.format(table="TG_RELID", number="{number}")} = {{name}} END"""
+# After a restore, no column may have this number, and before PostgreSQL 14, asking for its name is an error. A question
+# for a privilege is answered with null instead, if it is one that the table as a whole cannot grant.
+_IF_COLUMN_EXISTS: Final = """
+    CASE WHEN %5$L OR has_column_privilege('public', TG_RELID, {number}, 'SELECT WITH GRANT OPTION') IS NOT NULL
+    THEN {check} END"""
+# This is the cheapest way to ask for a column's name. It is false if the server translates its messages.
+_HAS_ORIGINAL_DESCRIPTION: Final = """pg_describe_object('pg_class'::regclass, TG_RELID, {number})
+    = 'column ' || {name} || ' of table ' || quote_ident((%3$L::text[])[1]) || '.' || quote_ident((%3$L::text[])[2])"""
 
 # This matches the characters that `to_segment` escapes. In another encoding, the last range would match letters.
 _NEEDS_ESCAPE: Final = r"""CASE getdatabaseencoding()
@@ -87,7 +91,7 @@ DECLARE
     remembered text;
 BEGIN
     -- The usual call comes first, because each expression that it passes is prepared again in each transaction.
-    IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' AND {keeps_columns}
+    IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' AND {has_original_descriptions}
         AND TG_TABLE_SCHEMA = (%3$L::name[])[1] AND TG_TABLE_NAME = (%3$L::name[])[2]
     THEN
         {announce_statement}
@@ -116,7 +120,7 @@ BEGIN
         END IF;
     END IF;
 
-    is_as_created := {keeps_columns};
+    is_as_created := {numbers_show_original_names};
     IF is_as_created IS NOT TRUE THEN
         is_as_created := {markers_show_original_names};
     END IF;
@@ -216,11 +220,15 @@ class TriggerFunction:
     def body_template(self, *, is_partitioned: bool) -> str:
         """Return the function's text, with the placeholders that the module describes."""
         find_column = COLUMN_MARKED_BY_INDEX if is_partitioned else COLUMN_MARKED_BY_CONSTRAINT
-        number_checks, marker_checks, joins = [], [], []
+        description_checks, number_checks, marker_checks, joins = [], [], [], []
         for number, column in enumerate(self._columns, 1):
             name = quote_literal(column)
+            attnum = f"%{5 + number}$L::int2"
+            description_check = _HAS_ORIGINAL_DESCRIPTION.format(number=attnum, name=name)
+            description_checks.append(_IF_COLUMN_EXISTS.format(number=attnum, check=description_check))
+            number_check = f"{_COLUMN_NAME.format(table='TG_RELID', number=attnum)} = {name}"
+            number_checks.append(_IF_COLUMN_EXISTS.format(number=attnum, check=number_check))
             marked_column = find_column.format(table="TG_RELID", marker=f"'%2$s_{number}'")
-            number_checks.append(_KEEPS_NUMBER_AND_NAME.format(number=f"%{4 + number}$L::int2", name=name))
             marker_checks.append(f"{marked_column} = {name}::name")
             join = _JOIN_COLUMN.format(
                 marked_column=marked_column,
@@ -240,8 +248,9 @@ class TriggerFunction:
         return _BODY.format(
             skip_detached_partition=_SKIP_DETACHED_PARTITION if is_partitioned else "",
             name_of_table=_NAME_OF_ROOT if is_partitioned else _NAME_OF_TABLE,
-            keeps_columns=f"({' AND '.join(number_checks) or 'true'})",
-            markers_show_original_names=" AND ".join(marker_checks) or "true",
+            has_original_descriptions=_all(description_checks),
+            numbers_show_original_names=_all(number_checks),
+            markers_show_original_names=_all(marker_checks),
             old_values=", ".join(_as_texts(self._columns_of("OLD"))),
             new_values=", ".join(_as_texts(self._columns_of("NEW"))),
             announce_statement=_ANNOUNCE_STATEMENT.format(
@@ -277,6 +286,11 @@ class TriggerFunction:
         for number, text in enumerate(self._texts[1:], 1):
             parts += [_SEGMENT.format(value=f"value{number}", needs_escape=_NEEDS_ESCAPE), quote_literal(text)]
         return _ANNOUNCEMENTS_BEFORE_VALUES.format(name=" || ".join(parts), spread=PARTITIONS - 1)
+
+
+def _all(conditions: list[str]) -> str:
+    # Without parentheses, PL/pgSQL would take the THEN of a CASE for that of its IF.
+    return f"({' AND '.join(conditions) or 'true'})"
 
 
 def _select(values: list[str]) -> str:

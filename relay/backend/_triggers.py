@@ -184,7 +184,8 @@ _CREATE_FUNCTION: Final = """
                 outbox_name,
                 base_name,
                 (pg_identify_object_as_address('pg_class'::regclass, watched, 0)).object_names::text,
-                pg_get_userbyid(watched_class.relowner)::text
+                pg_get_userbyid(watched_class.relowner)::text,
+                (current_setting('server_version_num')::int >= 140000)::text
             ] || ARRAY(
                 SELECT attnum::text FROM unnest(column_names) WITH ORDINALITY AS names (name, number)
                 JOIN pg_attribute ON attrelid = watched AND attname = name ORDER BY number

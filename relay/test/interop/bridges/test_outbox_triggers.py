@@ -133,6 +133,13 @@ class AnnouncementTests(TriggerTestCase):
     def test_statement_that_changes_no_row(self):
         self.assertEqual(self.announced_by("UPDATE card SET votes = 1 WHERE false"), [])
 
+    def test_cascade_within_the_table(self):
+        self.execute("CREATE TABLE tree (id int PRIMARY KEY, parent int REFERENCES tree ON DELETE CASCADE)")
+        self.execute("INSERT INTO tree VALUES (1, NULL), (2, 1), (3, 2), (4, 3)")
+        self.outbox.create_trigger("tree", "tree.{id}")
+        announced = self.announced_by("DELETE FROM tree WHERE id = 1")
+        self.assertEqual(announced, ["tree.1", "tree.2", "tree.3", "tree.4"])
+
     def test_truncate(self):
         self.assertEqual(self.announced_by("TRUNCATE card"), ["board.1", "board.2"])
 
@@ -302,6 +309,11 @@ class PartitionTests(TriggerTestCase):
         self.outbox.create_trigger("heir", BOARD)
         self.assertEqual(self.announced_by("DELETE FROM card"), ["board.7"])
 
+    def test_column_that_cannot_be_compared(self):
+        self.execute("ALTER TABLE note ADD tags json")
+        self.outbox.create_trigger("note", "tags.{tags}")
+        self.assertEqual(self.announced_by("INSERT INTO note VALUES (NULL, 1, '[1]')"), ["tags.[1]"])
+
     def test_channel_without_columns(self):
         self.outbox.create_trigger("note", "notes")
         self.assertEqual(self.announced_by("DELETE FROM note"), ["board.1", "board.2", "notes"])
@@ -372,12 +384,22 @@ class MigrationTests(TriggerTestCase):
         announced = self.announced_by("INSERT INTO task VALUES (7, 8); COMMIT", connection=writer)
         self.assertEqual(announced, ["board.7", "other.8"])
 
-    def test_renamed_column_after_a_dump_and_a_restore(self):
-        self.execute("ALTER TABLE task RENAME board_id TO list_id")
+    def dump_and_restore(self):
         dump = self.postgres.run("pg_dump", "--format=custom", "--dbname", self.postgres.dsn)
         self.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
         options = ["--schema=public", "--exit-on-error", "--dbname", self.postgres.dsn]
         self.postgres.run("pg_restore", *options, input=dump)
+
+    def test_restore_leaves_no_column_with_the_original_number(self):
+        self.execute("ALTER TABLE task ADD spare int, ADD last int; ALTER TABLE task DROP spare")
+        self.outbox.drop_trigger("task", BOARD)
+        self.outbox.create_trigger("task", "board.{last}")
+        self.dump_and_restore()
+        self.assert_announces_each_change("last")
+
+    def test_renamed_column_after_a_restore(self):
+        self.execute("ALTER TABLE task RENAME board_id TO list_id")
+        self.dump_and_restore()
         self.assert_announces_each_change("list_id")
 
     def test_columns_that_swap_their_names_are_both_announced(self):
