@@ -113,11 +113,15 @@ class Site:
         source = {"name": "app", "topic": "relay_outbox", "retry_s_max": 0.5}
         source["allow"] = ["cancel_job", "log_out", "remove_from_channel"]
         history = {"kind": "durable", "messages_max": 0, "bytes_max": 0}
+        # Each failover brings back the backlog of the one before, so a row can be read again after many minutes.
+        window_s = 86_400
         return RelayServer(
             {
                 "store": {"kind": "redis"},
                 "redis": {"address": redis.address},
                 "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+                "history": {"idempotency_window_s": window_s},
+                "queues": [{"pattern": pattern, "idempotency_s": window_s} for pattern in ("**", "$inbox")],
                 "channels": [{"pattern": "news", "history": history}],
                 "bridges": [
                     {"kind": "postgres", "dsn": f"{self.postgres.dsn}?application_name={name}", "sources": [source]}
