@@ -229,6 +229,18 @@ class TrackedJobTests(TransactionTestCase):
         self.wait_until_empty()
         self.assertEqual(self.backend.request("queue.jobs", queue=self.queue)["jobs"], [])
 
+    def test_cancellation_still_drops_a_waiting_row_after_a_failed_deletion(self):
+        self.fill_queue()
+        self.connection.execute("CREATE RULE keep AS ON DELETE TO relay_outbox DO INSTEAD NOTHING")
+        with self.connection.transaction():
+            self.outbox.cancel_job(self.outbox.enqueue(self.queue, track=True))
+        wait_until(lambda: "no row of relay_outbox was deleted" in self.node.log)
+
+        self.connection.execute("DROP RULE keep ON relay_outbox")
+        self.backend.request("queue.purge", queue=self.queue)
+        self.wait_until_empty()
+        self.assertEqual(self.backend.request("queue.jobs", queue=self.queue)["jobs"], [])
+
     def test_cancellation_of_a_job_that_was_rolled_back_does_not_wait(self):
         with self.connection.transaction(force_rollback=True):
             handle = self.outbox.enqueue(self.queue, track=True)
