@@ -208,6 +208,17 @@ class TrackedJobTests(TransactionTestCase):
         self.wait_until_empty()
         self.assertEqual(self.state_of(handle), "cancelled")
 
+    def test_job_that_is_cancelled_before_its_row_is_read_reaches_no_consumer(self):
+        async def take_first_job(client):
+            taken = asyncio.Queue()
+            await client.consume(self.queue, lambda job: taken.put_nowait(job.value))
+            with self.connection.transaction():
+                self.outbox.cancel_job(self.outbox.enqueue(self.queue, "cancelled", track=True))
+                self.outbox.enqueue(self.queue, "wanted")
+            return await taken.get()
+
+        self.assertEqual(self.run_client(take_first_job), "wanted")
+
     def test_cancellation_drops_a_waiting_row(self):
         self.fill_queue()
         handle = self.outbox.enqueue(self.queue, track=True)
