@@ -1,6 +1,7 @@
 """The manual's rules for what the rows of a PostgreSQL outbox may do, and a machine that checks them on every node.
 
 - A row cancels a job, logs a user out or removes her from a channel only if its source's ``allow`` lists that method.
+  Otherwise it waits, and a logout or removal holds up the later rows of its transaction.
 - It does so only in the source's realm, and to that one user.
 - A logout or removal ends the tokens that were signed before its row was written, and no later ones.
 - A removal also ends her subscription and her membership, before the later rows of its transaction are sent.
@@ -52,6 +53,19 @@ class OutboxNodes(RevocationNodes):
             node.config["bridges"] = [{"kind": "postgres", "dsn": postgres.dsn, "sources": sources}]
             node.config["queues"] = [{"pattern": "small.*", "messages_max": 1}]
 
+    def is_waiting_for_permission(self, table):
+        bridges = (bridge for node in self for bridge in self.operate("bridge.list", via=node)["bridges"])
+        return any(bridge["bridge"] == table and "may not run" in str(bridge) for bridge in bridges)
+
+    def settle(self, table, method, row_count=1):
+        """Wait until the rows are sent. If the source may not run ``method``, delete that row once it waits."""
+        if method not in SOURCES[table].get("allow", ()):
+            wait_until(lambda: self.is_waiting_for_permission(table), self.logs)
+            assert self.database.execute(f"SELECT FROM {table}").rowcount == row_count
+            self.database.execute(f"DELETE FROM {table} WHERE method = %s", [method])
+            wait_until(lambda: not self.is_waiting_for_permission(table), self.logs)
+        self.wait_until_sent(table)
+
     def wait_until_sent(self, table):
         wait_until(lambda: not self.database.execute(f"SELECT FROM {table}").rowcount, self.logs)
 
@@ -89,7 +103,7 @@ class OutboxMachine(RevocationChecks):
         with self.nodes.database.transaction():
             self.outbox(source).log_out(user)
             self.tokens[self.issue(user)] = True
-        self.nodes.wait_until_sent(source)
+        self.nodes.settle(source, "log_out")
 
     @rule(method=choice("log_out", "remove_from_channel"))
     def revoke_during_an_outage(self, method):
@@ -116,7 +130,7 @@ class OutboxMachine(RevocationChecks):
             self.outbox(source).remove_from_channel(user, channel)
             self.outbox(source).publish(channel, {"text": "in the transaction"}, partition=1)
             self.tokens[self.issue(user, channel)] = True
-        self.nodes.wait_until_sent(source)
+        self.nodes.settle(source, "remove_from_channel", row_count=2)
 
         clients.append(self.connect(self.nodes[node + 1], self.issue(user)[2]))
         self.nodes.operate("publish", "default", channel=channel, body={"text": "afterwards"})
@@ -129,7 +143,7 @@ class OutboxMachine(RevocationChecks):
         handle = self.outbox("plain").enqueue(f"exports.{secrets.token_hex(8)}", track=True)
         self.nodes.wait_until_sent("plain")
         self.outbox(source).cancel_job(handle)
-        self.nodes.wait_until_sent(source)
+        self.nodes.settle(source, "cancel_job")
         state = self.nodes.operate("job.status", "default", self.nodes[node], handle=handle)["state"]
         assert state in ("waiting", "cancelled"), state
         self.compare("cancellation", source == "cancel_job", state == "cancelled", source)
