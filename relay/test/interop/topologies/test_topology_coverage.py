@@ -36,6 +36,11 @@ BEHAVIOURS_BY_GUIDE = {
     "server-sent-events": [features.event_stream_gets_publications, steady.ticket_is_valid_once_anywhere],
     "streamed-answers": [admin.tracked_job_is_followed_anywhere, steady.histories_are_identical],
     "tasks": [features.lock_passes_to_its_waiter],
+    "transactions": [
+        steady.job_is_stored_once,
+        admin.tracked_job_is_cancelled_anywhere,
+        admin.issued_token_is_valid_until_revoked,
+    ],
     "tunnels": [tunnels.tunnel_has_one_owner_and_is_reachable_anywhere, tunnels.udp_tunnel_is_reachable_anywhere],
     "webhooks": [steady.webhook_reports_a_user_once, changes.pending_webhooks_survive_scale_in],
 }
