@@ -290,6 +290,17 @@ class PushTests(TransactionTestCase):
         self.wait_until_empty()
         self.assertEqual(self.read_inbox("away"), "hello")
 
+    def test_push_to_a_session_that_could_resume_fails(self):
+        log_in(self, self.node, "roaming").disconnect()
+        wait_until(lambda: not self.backend.request("session.list", user="roaming", state="connected")["sessions"])
+        [away] = self.backend.request("session.list", user="roaming")["sessions"]
+        connected = log_in(self, self.node, "roaming")
+        self.outbox.push("note", "lost", session=away["session"])
+        self.outbox.push("note", "arrives", session=connected.session_id)
+        self.wait_until_empty()
+        failed = self.connection.execute("SELECT payload FROM relay_outbox_failed WHERE payload LIKE '%\"session\"%'")
+        self.assertEqual(["lost" in payload for (payload,) in failed], [True])
+
     def test_push_to_a_connected_user_is_not_stored(self):
         async def receive(client):
             received = asyncio.Queue()
@@ -428,4 +439,6 @@ class AccessModelTests(ModelCase):
         for node in range(2):
             machine.watch_waiting_rows(node)
         machine.only_valid_credentials_work()
+        for node in range(2):
+            machine.push_to_a_connected_receiver(node)
         self.assert_exercised(*outboxes.QUESTIONS)

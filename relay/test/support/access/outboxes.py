@@ -19,8 +19,9 @@ from hypothesis.stateful import rule
 
 from relay.backend import Outbox
 from relay.test.support.access.clients import Login, RelayClient
-from relay.test.support.access.detours import sign
+from relay.test.support.access.detours import Receiver, sign
 from relay.test.support.access.model import REALMS
+from relay.test.support.access.nodes import api_key
 from relay.test.support.access.revocations import RevocationChecks, RevocationNodes
 from relay.test.support.access.strategies import choice, numbers
 from relay.test.support.polling import wait_until
@@ -133,8 +134,10 @@ class OutboxMachine(RevocationChecks):
         self.nodes.settle(source, "remove_from_channel", row_count=2)
 
         clients.append(self.connect(self.nodes[node + 1], self.issue(user)[2]))
-        self.nodes.operate("publish", "default", channel=channel, body={"text": "afterwards"})
-        for client in clients:
+        for number, client in enumerate(clients, node):
+            client.flush()
+            # Nothing has confirmed that another node knows of the subscription that the login has made.
+            self.nodes.operate("publish", "default", self.nodes[number], channel=channel, body={"text": "afterwards"})
             client.flush()
             self.compare("event after a removal", not is_removed, bool(client.deliveries), source)
 
@@ -147,6 +150,23 @@ class OutboxMachine(RevocationChecks):
         state = self.nodes.operate("job.status", "default", self.nodes[node], handle=handle)["state"]
         assert state in ("waiting", "cancelled"), state
         self.compare("cancellation", source == "cancel_job", state == "cancelled", source)
+
+    @rule(node=numbers)
+    def push_to_a_connected_receiver(self, node):
+        """Only one node reads the table, so it may have to ask the other whether the receiver is connected."""
+        receiver = Receiver(secrets.token_hex(8))
+        self.cleanup.callback(receiver.disconnect)
+        receiver.log_in(self.nodes[node], Login(token=self.issue(receiver.name)[2]))
+        wait_until(lambda: all(self._reaches(each, receiver.name) for each in self.nodes), self.nodes.logs)
+        self.outbox("plain").push("by_user", {}, user=receiver.name)
+        self.outbox("plain").push("by_session", {}, session=receiver.session_id)
+        self.nodes.wait_until_sent("plain")
+        receiver.flush()
+        assert [frame["name"] for frame in receiver.addressed[-2:]] == ["by_user", "by_session"], receiver.addressed
+
+    def _reaches(self, node, user):
+        _, response = self.nodes.request(node, api_key("default"), "push", {"name": "probe", "user": user})
+        return response.get("reached")
 
     @rule()
     def write_to_a_table_with_a_trigger(self):
