@@ -72,6 +72,13 @@ class Mqtt(Section, frozen=True, kw_only=True):
             "topic is a call, and the result goes to that topic"
         ),
     ] = ()
+    device_procedures: Annotated[
+        tuple[Name, ...],
+        Meta(
+            description="like `procedures`, and an MQTT 5 client with the permission `register` provides one by "
+            "subscribing to exactly its topic"
+        ),
+    ] = ()
     guess_payload: Annotated[
         bool,
         Meta(

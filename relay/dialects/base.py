@@ -265,6 +265,8 @@ class DialectProtocol:
     """Whether the client may decline a call so that another provider gets it (``kinds.DECLINED``)."""
     yields_procedures = False
     """Whether the client's registrations are revoked if another client registers the name with another policy."""
+    registers_per_connection = False
+    """Whether the client's registrations and the calls to it end with each connection. It may then register twice."""
     wills_change = False
     """Whether the client's will messages (``will_messages``) can change during a connection.
 

@@ -1,4 +1,4 @@
-# The passwords are in README.md. Replace them before other machines can reach this node.
+# The passwords are in README.md, and the API key in blink.py. Replace them before other machines can reach this node.
 
 listeners:
   - name: web
@@ -10,6 +10,7 @@ listeners:
   - name: stream
     address: tcp:8000:interface=127.0.0.1
     protocols: [mqtt, relay]
+    mqtt: {device_procedures: ["fleet.*.blink"]}
 
 auth:
   order: [static, jwt]
@@ -24,9 +25,17 @@ auth:
       permissions: &device
         publish: ["fleet.{user}.telemetry"]
         subscribe: ["fleet.{user}.commands"]
+        register: ["fleet.{user}.blink"]
     - name: pump-2
       password_scrypt: "sha256$8f6966caab6c3f1e3e99a8f55ee2cda9d858b9e5cfd74a9cb1afc12b79e8a3c9"
       permissions: *device
+
+api:
+  keys:
+    - name: backend
+      role: publish
+      names: ["fleet.*.blink"]
+      hash: sha256$02438d537ecd8a996830eb16b2e921a434f89b47df2344ed35ed2f09a3aa1360
 
 channels:
   - pattern: "fleet.*.telemetry"

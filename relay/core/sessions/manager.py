@@ -400,6 +400,7 @@ class SessionManager:
         if old_connection is not None:
             # The old connection is presumably dead but has not timed out yet.
             self.wills.on_connection_lost(session, old_connection.peer)
+            self._router.procedures.on_connection_lost(session)
             old_connection.close_as_replaced()
         else:
             self.detached_count -= 1
@@ -428,6 +429,7 @@ class SessionManager:
         """
         hub = self._hub
         self.wills.on_connection_lost(session, peer)
+        self._router.procedures.on_connection_lost(session)
         self._router.channels.shared_subscriptions.on_connection_lost(session, peer)
         self.connections.pop(session, None)
         session.peer = None

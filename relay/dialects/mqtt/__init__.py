@@ -10,7 +10,7 @@ requests       SUBSCRIBE, UNSUBSCRIBE and token refresh
 subscriptions  matching topics against a client's subscriptions
 delivery_options
                a subscription's options, and how several are combined
-calls          MQTT 5 request/response as procedure calls
+calls          MQTT 5 request/response as procedure calls, in both directions
 session_state  the state that survives a reconnect
 payload        conversion between publications and relay messages
 topics         conversion between topics and relay names

@@ -49,7 +49,7 @@ from relay.dialects.mqtt.codes import (
 )
 from relay.dialects.mqtt.packets import PUBACK, PUBCOMP, PUBLISH, PUBREC, V5, Publish
 from relay.dialects.mqtt.payload import codec_of, fields_of
-from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, name_of
+from relay.dialects.mqtt.topics import RESULT_TOPIC, TOPICS_KNOWN_MAX, name_of
 from relay.errors import APPLICATION_CODE_MIN, BadName, Denied, RateExceeded, RelayError
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from relay.dialects.base import DialectOutput, ListenerSettings
     from relay.dialects.mqtt.session_state import MqttSessionState
 
+CORRELATION_PREFIX_BYTES: Final = 8
 QUICK_LEVELS: Final = 10
 """The maximum number of levels in a cached topic. A topic with more levels is validated on every publication."""
 CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
@@ -155,7 +156,8 @@ class InboundPublishes:
         self._sends_reasons = reasons
         self._options = options
         self._can_use_topic_cache = options.guess_payload and options.levels_max >= QUICK_LEVELS
-        self.calls = RequestResponse(options.procedures)
+        correlation_prefix = setting.random_bytes(CORRELATION_PREFIX_BYTES) if options.device_procedures else b""
+        self.calls = RequestResponse(options.procedures + options.device_procedures, correlation_prefix)
         self.birth: BirthWatch | None = None
         self.refused: tuple[int, str] | None = None
         """The sequence number of the first packet for which the connection has to close, and the cause."""
@@ -238,6 +240,8 @@ class InboundPublishes:
             return None
 
         try:
+            if topic == RESULT_TOPIC:
+                return self._answer_call(packet)
             if topic.count("/") >= self._options.levels_max:
                 raise BadName(f"the topic has more than {self._options.levels_max} levels (mqtt.levels_max)")
             name = name_of(topic)
@@ -291,6 +295,14 @@ class InboundPublishes:
         if packet.qos:
             self._acknowledge_in_order(self._add_pending(packet.qos, packet.id), SUCCESS)
         return call
+
+    def _answer_call(self, packet: Publish) -> Message:
+        """Convert a PUBLISH to the response to a call, and acknowledge it immediately."""
+        codec = codec_of(packet.payload, packet.properties, self._options.guess_payload)
+        response = self.calls.convert_answer(packet.payload, codec, packet.properties)
+        if packet.qos:
+            self._acknowledge_in_order(self._add_pending(packet.qos, packet.id), SUCCESS)
+        return response
 
     def handle_reply(self, reply: Message) -> bool:
         """Handle the core's response to a publication. Return False if ``reply`` belongs to another request."""

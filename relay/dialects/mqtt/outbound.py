@@ -25,7 +25,8 @@ from relay.dialects.mqtt.delivery_options import DeliveryOptions
 from relay.dialects.mqtt.packets import DUP, PUBLISH, PUBREC, PUBREL, RETAIN, V5
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.session_state import MqttSessionState, QueuedDelivery
-from relay.errors import LimitExceeded
+from relay.dialects.mqtt.topics import PROVIDED
+from relay.errors import LimitExceeded, NoProvider
 from relay.wire import kinds
 from relay.wire.handshake import Welcome
 from relay.wire.message import Message
@@ -117,6 +118,17 @@ class OutboundPublishes:
         options = self.session_state.subscriptions.options_for_channel(encoded.message.name)
         if options is not None:
             self._send_qos0(encoded, 0, options.numbers, None, 0)
+
+    def deliver_call(self, encoded: EncodedPublish) -> None:
+        """Deliver a call to a procedure that the client provides. Raises ``NoProvider`` or ``LimitExceeded``."""
+        name = encoded.message.name
+        options = self.session_state.subscriptions.options_for_subscription(PROVIDED + name, name)
+        if options is None:
+            raise NoProvider(f"the MQTT client does not provide {name}")
+        frame = codec.packet(PUBLISH, encoded.topic, encoded.tail(V5, options.numbers))
+        if len(frame) > self.bytes_max:
+            raise LimitExceeded(f"the provider of {name} accepts packets of at most {self.bytes_max} bytes")
+        self.output.write(frame)
 
     def _is_own(self, message: Message) -> bool:
         """Return whether this client is the sender, possibly in an earlier session."""

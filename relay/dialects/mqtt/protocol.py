@@ -18,6 +18,7 @@ from typing import Any, Final
 from relay.dialects.base import (
     BirthReporter,
     DialectProtocol,
+    DialectScheduler,
     ListenerSettings,
     RunReader,
     SessionState,
@@ -62,13 +63,13 @@ from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.plain_packets import NOTHING, PlainPackets
 from relay.dialects.mqtt.requests import SubscribeHandler
 from relay.dialects.mqtt.session_state import MqttSessionState
-from relay.dialects.mqtt.topics import RESPONSE_PREFIX, SHARE
+from relay.dialects.mqtt.topics import PROVIDED, RESPONSE_PREFIX, SHARE
 from relay.errors import Denied, RelayError, RemoteProtocolError, Unauthenticated
 from relay.wire import kinds
 from relay.wire._subscribe_fields import AFTER_LOGIN
 from relay.wire.handshake import Goodbye, Welcome, write
 from relay.wire.handshake import read as read_body
-from relay.wire.message import Message
+from relay.wire.message import Fields, Message
 from relay.wire.runs import Run
 from relay.wire.size_limits import describe_excess
 
@@ -83,6 +84,8 @@ REASONS_FIT: Final = 2048
 """Reason strings are omitted for clients whose maximum packet size is below this, since they might not fit."""
 PACKETS_PER_PONG: Final = 2000
 """A turn can end only after a message, and packets such as PINGREQ yield none. So long input also yields pongs."""
+RENEWAL_S_MIN: Final = 1.0
+RENEWAL_S_MAX: Final = 60.0
 
 
 class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
@@ -90,6 +93,7 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
 
     name = "mqtt"
     encode = EncodedPublish
+    registers_per_connection = True
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
@@ -106,6 +110,9 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
         self._has_credentials = False
         self._sends_reasons = False
         """Whether rejections include a reason string."""
+        self._scheduler: DialectScheduler | None = None
+        self._renewal_s = RENEWAL_S_MIN
+        self._is_renewal_scheduled = False
         # Set when CONNECT arrives.
         self._negotiated: ConnectResult
         self._inbound: InboundPublishes
@@ -114,6 +121,10 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
         self._requests: SubscribeHandler
 
     # --- from the client ------------------------------------------------------------------------------------------
+
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        self._scheduler = turns
+        return NOTHING
 
     def receive(self, data: bytes) -> Iterable[Message]:
         """Parse incoming bytes. On a WebSocket, packets need not be aligned with messages."""
@@ -151,7 +162,7 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
                         raise MqttProtocolError(None, "CONNECT expected")
                     yield self._handle_connect(read(first_byte, body, 0))
                     if not self._negotiated.connect.clean:
-                        yield from self._after_login(self._requests.restore_system_topics())
+                        yield from self._after_login(self._requests.restore_subscriptions())
                     continue
 
                 packet = read(first_byte, body, self.level)
@@ -321,10 +332,47 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
                     self._requests.handle_reply(message)
                 elif self._inbound.refused is not None and self.state == OPEN:
                     self.state = CLOSING
+            elif is_new and kind in (kinds.PULL, kinds.PUSH):
+                self._send_call(shared)
+            elif is_new and kind in (kinds.UNREGISTER, kinds.ERROR):
+                self._handle_lost_registration(message)
         elif kind == kinds.WELCOME:
             self._send_connack(read_body(message, Welcome))
         elif kind == kinds.GOODBYE:
             self._send_close(read_body(message, Goodbye))
+
+    def _send_call(self, shared: EncodedPublish) -> None:
+        """Pass a call or a push to the procedure's provider, or fail it at once."""
+        call = shared.message
+        try:
+            self._outbound.deliver_call(EncodedPublish(self._inbound.calls.convert_call(call)))
+        except RelayError as error:
+            shared.discard()
+            self.line.rejected(error, call.kind, call.name)
+            if call.seq and self._scheduler is not None:
+                fields: Fields = {kinds.ERROR_CODE: error.code, kinds.OUTCOME: "not_done"}
+                self._scheduler.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, 0, call.seq, fields))
+
+    def _handle_lost_registration(self, notice: Message) -> None:
+        """Register again later, because MQTT cannot tell the client that a granted subscription has no effect.
+
+        The rival may well be the client's own earlier session, on a node that has failed.
+        """
+        if not self._session_state.subscriptions.uses(PROVIDED + notice.name):
+            return
+        if notice.kind == kinds.UNREGISTER:
+            reason = notice.body.decode(errors="replace")
+            self.line.rejected(Denied(f"the registration has ended: {reason}"), kinds.REGISTER, notice.name)
+        if self._scheduler is not None and not self._is_renewal_scheduled:
+            self._is_renewal_scheduled = True
+            self._scheduler.after(self._renewal_s, self._renew_registrations)
+            self._renewal_s = min(2 * self._renewal_s, RENEWAL_S_MAX)
+
+    def _renew_registrations(self) -> None:
+        self._is_renewal_scheduled = False
+        if self._scheduler is not None:
+            # The requests are built when the core takes them, so that none follows the client's UNSUBSCRIBE.
+            self._scheduler.tell(Message(kinds.PONG, fields={AFTER_LOGIN: self._requests.renew_registrations()}))
 
     def can_receive(self, message: Message) -> bool:
         return self._session_state.can_receive(message)
@@ -417,6 +465,7 @@ class MqttProtocol(DialectProtocol, BirthReporter, RunReader):
         return self._session_state
 
     def closed(self) -> None:
+        self._scheduler = None
         if hasattr(self, "_requests"):  # The connection can end before CONNECT.
             self._requests.abandon_acks()
             if self._inbound.birth is not None:

@@ -4,6 +4,9 @@ A packet may turn into several requests to the core, and is acknowledged once th
 subscription is active from the moment its packet arrives, so live messages may precede SUBACK (MQTT 5 section 3.8.4).
 Retained messages always follow it.
 
+A subscription to one of ``mqtt.device_procedures`` becomes a registration. The core ends that with the connection, so
+that an absent device is not a provider and keeps nobody else from the name. The subscription lasts with the session.
+
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
@@ -19,13 +22,21 @@ from relay.dialects.mqtt.codes import MqttProtocolError
 from relay.dialects.mqtt.connect import TOKEN
 from relay.dialects.mqtt.delivery_options import MqttSubscription
 from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, SubscriptionRequest, Unsubscribe
-from relay.dialects.mqtt.topics import HIDDEN, RESERVED_PREFIX, RESPONSE_PREFIX, SYSTEM, TopicFilter, filter_of
-from relay.errors import BadName, Denied, LimitExceeded, RelayError
+from relay.dialects.mqtt.topics import (
+    HIDDEN,
+    PROVIDED,
+    RESERVED_PREFIX,
+    RESPONSE_PREFIX,
+    SYSTEM,
+    TopicFilter,
+    filter_of,
+)
+from relay.errors import BadName, Denied, LimitExceeded, RelayError, Unsupported
 from relay.wire import kinds
 from relay.wire._subscribe_fields import WHEN_ACKNOWLEDGED
 from relay.wire.handshake import RefreshOptions, write
 from relay.wire.message import Message
-from relay.wire.names import is_pattern
+from relay.wire.names import is_pattern, matches
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
@@ -37,6 +48,9 @@ REFUSED: Final = 0x80
 NEVER_SEND_RETAINED: Final = 2
 """A value of the Retain Handling option (MQTT 5 section 3.8.3.1)."""
 RETAINED_OPTIONS: Final = b'{"retained":true}'
+CANNOT_PROVIDE: Final = (
+    "to provide a procedure, connect with MQTT 5 to a listener that has it in mqtt.device_procedures"
+)
 
 
 class PendingAck:
@@ -166,7 +180,9 @@ class SubscribeHandler:
             self._send_ack(ack)
 
         for request in requests:
-            if request.filter is not None and not request.filter.is_incomplete:
+            if request.name.startswith(PROVIDED):
+                yield self._build_request(kinds.REGISTER, request)
+            elif request.filter is not None and not request.filter.is_incomplete:
                 body = RETAINED_OPTIONS if request.wants_retained else b""
                 if packet.token:
                     body = msgspec.json.encode({"retained": request.wants_retained, "token": packet.token})
@@ -185,11 +201,20 @@ class SubscribeHandler:
             if not self.session_state.subscriptions.uses(name):
                 yield Message(kinds.UNSUBSCRIBE, name)
 
-    def restore_system_topics(self) -> Iterator[Message]:
-        """Yield the request that renews a loaded session's ``$SYS`` subscription. The core checks it like any other."""
+    def restore_subscriptions(self) -> Iterator[Message]:
+        """Yield the requests that renew ``$SYS`` and the procedures in a continued session. The core checks each."""
         if self.session_state.lacks_system_topics:
             self.session_state.lacks_system_topics = False
             yield Message(kinds.SUBSCRIBE, SYSTEM)
+        yield from self.renew_registrations()
+
+    def renew_registrations(self) -> Iterator[Message]:
+        """Yield a request for each procedure to which the client subscribes."""
+        for topic_filter in [each.filter for each in self.session_state.subscriptions if each.filter.is_procedure]:
+            if self.level == V5 and self._names_procedure(topic_filter):
+                yield Message(kinds.REGISTER, topic_filter.names[0])
+            else:
+                self.output.rejected(Unsupported(CANNOT_PROVIDE), kinds.REGISTER, topic_filter.text)
 
     def abandon_acks(self) -> None:
         """Release the retained messages that wait for a SUBACK, because the connection has been lost."""
@@ -215,6 +240,8 @@ class SubscribeHandler:
 
             if topic_filter.shared and request.no_local:
                 raise MqttProtocolError(codes.PROTOCOL, "a shared subscription must not set No Local")
+            if topic_filter.is_procedure:
+                request = msgspec.structs.replace(request, qos=0)
             if self._bridge and not topic_filter.shared:
                 request = msgspec.structs.replace(request, no_local=True, as_published=True)
             if identity is not None and not packet.token:
@@ -245,7 +272,8 @@ class SubscribeHandler:
         if not to_unsubscribe:
             self._send_ack(ack)
         for name in to_unsubscribe:
-            yield self._build_request(kinds.UNSUBSCRIBE, PendingRequest(name, ack))
+            kind = kinds.UNREGISTER if name.startswith(PROVIDED) else kinds.UNSUBSCRIBE
+            yield self._build_request(kind, PendingRequest(name, ack))
 
     def refresh(self, token: str) -> Iterator[Message]:
         """Yield the request to continue the session with a new token."""
@@ -341,7 +369,7 @@ class SubscribeHandler:
         self.output.disconnect(kinds.UNAVAILABLE, f"the new token was rejected: {self.refusal}")
 
     def _parse_filter(self, text: str) -> TopicFilter:
-        """Parse and check a topic filter. Raises ``BadName``, ``Denied`` or ``LimitExceeded``."""
+        """Parse and check a topic filter. Raises ``BadName``, ``Denied``, ``LimitExceeded`` or ``Unsupported``."""
         if text.count("/") >= self._options.levels_max:
             raise BadName(f"the filter has more than {self._options.levels_max} levels (mqtt.levels_max)")
         subscriptions = self.session_state.subscriptions
@@ -351,7 +379,20 @@ class SubscribeHandler:
             raise LimitExceeded(f"at most {self._subscriptions_max} subscriptions (limits.subscriptions_max)")
         if text.startswith(RESPONSE_PREFIX) and not (response_prefix and text.startswith(response_prefix)):
             raise Denied("this response topic belongs to another client")
-        return filter_of(text)
+
+        topic_filter = filter_of(text)
+        if not self._names_procedure(topic_filter):
+            return topic_filter
+        if self.level != V5:
+            raise Unsupported(CANNOT_PROVIDE)
+        return topic_filter.narrowed_to((PROVIDED + topic_filter.names[0],))
+
+    def _names_procedure(self, topic_filter: TopicFilter) -> bool:
+        """Return whether a filter is exactly the topic of a procedure that a client may provide."""
+        name = topic_filter.names[0]
+        if topic_filter.text.startswith(RESERVED_PREFIX) or is_pattern(name):  # That includes shared subscriptions.
+            return False
+        return any(matches(pattern, name) for pattern in self._options.device_procedures)
 
     def _should_send_retained(self, request: SubscriptionRequest, topic_filter: TopicFilter) -> bool:
         """Return whether retained messages should be sent for this subscription."""
@@ -362,9 +403,8 @@ class SubscribeHandler:
     def _build_request(self, kind: int, pending: PendingRequest, body: bytes = b"") -> Message:
         self.session_state.last_request_seq += 1
         self._pending[self.session_state.last_request_seq] = pending
-        return Message(
-            kind, pending.name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.last_request_seq
-        )
+        name = pending.name.removeprefix(PROVIDED)
+        return Message(kind, name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.last_request_seq)
 
     def _send_ack(self, ack: PendingAck) -> None:
         reason_codes = bytes(ack.codes)

@@ -46,7 +46,7 @@ PACKETS: Final = "packets"
 KEYS: Final = "keys"
 """The name of the part that holds the QoS 2 idempotency key state (``PublishKeys``). It is optional when loading."""
 NARROWED: Final = "narrowed"
-"""The name of an optional part, which records how wildcard filters were narrowed to readable channels."""
+"""The name of an optional part, which records the filters that were narrowed to readable channels or a procedure."""
 PENDING: Final = "asked"
 """The name of the part that holds pending requests. It is included only when the session migrates to another node."""
 
@@ -112,18 +112,18 @@ class MqttSessionState:
         return self.window.seen
 
     def can_receive(self, message: Message) -> bool:
-        """Return False, because MQTT has neither direct messages nor calls to a client."""
+        """Return False, because MQTT has no direct messages, and a call must name a procedure instead of a client."""
         return False
 
     def is_transient(self, message: Message, position: int) -> bool:
         """Return whether the session frame at ``position`` will be sent at once, and never again.
 
-        That includes replies. If one changes the state, its handler calls ``DialectOutput.changed``.
+        That includes calls and replies. If one changes the state, its handler calls ``DialectOutput.changed``.
         """
         if not self.window.is_next_new_frame(position):
             return False
         if message.kind != kinds.EVENT:
-            return message.kind == kinds.REPLY
+            return message.kind in (kinds.REPLY, kinds.PULL)
         if message.flags & kinds.UNRELIABLE:
             return True
 

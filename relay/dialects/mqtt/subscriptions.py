@@ -90,7 +90,7 @@ class Subscriptions:
         for name in entry.filter.core_names:
             self._use_counts[name] = self._use_counts.get(name, 0) + 1
             self._by_core_name[name] = entry
-        if entry.filter.shared:
+        if entry.filter.shared or entry.filter.is_procedure:
             return
 
         if len(entry.filter.names) == 1 and not names.is_pattern(entry.filter.names[0]):
@@ -145,7 +145,7 @@ class Subscriptions:
         return options
 
     def options_for_subscription(self, core_name: str, name: str) -> DeliveryOptions | None:
-        """Return the delivery options for a retained message or a message of a shared subscription.
+        """Return the delivery options for a retained message, a message of a shared subscription, or a call.
 
         Unlike other messages, such a message belongs to a single subscription.
 
@@ -190,7 +190,7 @@ class Subscriptions:
             if self._by_core_name.get(name) is removed:
                 del self._by_core_name[name]
 
-        if not removed.filter.shared:
+        if not removed.filter.shared and not removed.filter.is_procedure:
             for name in removed.filter.names:
                 if self._exact.get(name) is removed:
                     del self._exact[name]

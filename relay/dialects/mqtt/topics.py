@@ -34,6 +34,10 @@ HIDDEN: Final = ("%24", RESERVED_PREFIX)
 SHARE: Final = "$share/"
 RESPONSE_PREFIX: Final = "$answer/"
 """The prefix of response topics. Each belongs to one client, and only that client may subscribe to it."""
+RESULT_TOPIC: Final = "$result"
+"""The response topic of the calls that a client answers."""
+PROVIDED: Final = "$provide."
+"""The prefix of a core name that stands for a registration of the procedure, instead of a subscription."""
 TOPICS_KNOWN_MAX: Final = 10_000
 
 
@@ -59,7 +63,7 @@ class TopicFilter(msgspec.Struct, frozen=True):
     Attributes:
         names: The filter translated to relay patterns. For example, ``a/#`` becomes ``a.**`` and ``a``.
         core_names: The names that relay subscribes to for this filter. Those of a shared subscription start with
-            ``$group``.
+            ``$group``, and that of a procedure with ``PROVIDED``.
         shared: Whether it is a shared subscription.
         narrowed: Whether ``core_names`` covers only the part of the filter that the client may read.
     """
@@ -73,6 +77,11 @@ class TopicFilter(msgspec.Struct, frozen=True):
     def narrowed_to(self, core_names: tuple[str, ...]) -> TopicFilter:
         """Return a copy of this filter that subscribes to ``core_names``, or ``self`` if that is empty."""
         return msgspec.structs.replace(self, core_names=core_names, narrowed=True) if core_names else self
+
+    @property
+    def is_procedure(self) -> bool:
+        """Whether the client gets calls through this filter, instead of publications."""
+        return self.core_names[0].startswith(PROVIDED)
 
     @property
     def starts_with_wildcard(self) -> bool:

@@ -100,6 +100,12 @@ class ProviderModelTests(ModelCase):
             machine.register_rival(providers.Rivalry(lacks, protocol, provider_node=0, rival_node=0))
         self.assert_exercised(providers.QUESTION)
 
+    def test_devices(self):
+        machine = providers.ProviderMachine(self.search)
+        for lacks in ("", *providers.DEVICE_CONDITIONS):
+            machine.call_device(lacks, nodes=(0, 0, 0))
+        self.assert_exercised(providers.DEVICE_QUESTION)
+
 
 class DetourModelTests(ModelCase):
     create_nodes = staticmethod(partial(detours.DetourNodes, "one", sys.executable))

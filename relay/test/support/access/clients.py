@@ -309,6 +309,8 @@ class MqttClient(WebSocketClient):
     REFUSALS = (0x86, 0x87)
     QUOTA_EXCEEDED = 0x97
 
+    last_publication = None
+
     def log_in(self, node, login):
         self._framer = PacketFramer()
         self._connect(node, "/mqtt", ["mqtt"], login)
@@ -349,6 +351,7 @@ class MqttClient(WebSocketClient):
             first, start, end = frame
             packet = mqtt.decode_server_packet(first, codec.Reader(self._framer.data, start, end), mqtt.V5)
             if isinstance(packet, mqtt.Published):
+                self.last_publication = packet
                 channel = unquote(packet.topic.replace("/", "."))
                 self.deliveries.append(Delivery("message", channel, json.loads(packet.payload)["text"]))
                 if packet.qos:

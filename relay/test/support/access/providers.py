@@ -4,6 +4,8 @@
 - That session must have begun after the provider's connection closed.
 - A guest neither yields nor displaces anybody, whatever its name.
 - A provider that resumes is told if it has lost its registration, and only then.
+
+A call reaches an MQTT device only under ``DEVICE_CONDITIONS``, and no other device can answer it.
 """
 
 import contextlib
@@ -15,10 +17,12 @@ import jwt
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from relay.test.support.access.clients import Login, RelayClient, WampClient
+from relay.dialects.mqtt import codec
+from relay.test.support.access.clients import Login, MqttClient, RelayClient, WampClient, encode_body
 from relay.test.support.access.comparison import Disagreement
 from relay.test.support.access.jobs import SECRET, JobNodes
 from relay.test.support.access.strategies import choice, numbers
+from relay.test.support.fixtures import mqtt
 from relay.test.support.polling import wait_until
 from relay.test.support.samples import wamp_codes as wamp
 
@@ -34,6 +38,8 @@ CONDITIONS = (
 )
 PROTOCOLS = ("relay", "wamp")
 QUESTION = "replacement of a provider"
+DEVICE_CONDITIONS = ("listed name", "exact topic", "unshared", "register", "call", "same realm", "connection")
+DEVICE_QUESTION = "call to a device"
 HEAD_START_S = 0.2
 """How long a standby has been logged in, at least, when the provider disconnects."""
 
@@ -60,6 +66,7 @@ class ProviderNodes(JobNodes):
         for node in self._nodes:
             node.config["auth"]["order"] = ["jwt", "anonymous"]
             node.config["auth"]["anonymous"] = {"enabled": True, "names": True, "permissions": {"register": ["**"]}}
+            node.config["listeners"][0]["mqtt"] = {"device_procedures": ["devices.**"]}
 
 
 class RelayProvider(RelayClient):
@@ -88,10 +95,32 @@ class WampProvider(WampClient):
         return reply[0] == wamp.REGISTERED
 
 
-def login_of(user, *, realm="default", is_guest=False, may_register=True, hello=()):
+class Caller(RelayClient):
+    def start_call(self, procedure):
+        self._send({"kind": "pull", "seq": next(self._ids), "name": procedure, "body": {"text": "question"}})
+
+    def has_response(self):
+        with contextlib.suppress(TimeoutError):
+            self.receive(0.001)
+        return bool(self._replies)
+
+    def result(self):
+        return self._next_reply()["body"]["text"]
+
+
+class Device(MqttClient):
+    def answer(self, call):
+        """Answer with the device's name, and wait until the node has handled that."""
+        topic = call.properties[codec.RESPONSE_TOPIC]
+        properties = {codec.CORRELATION: call.properties[codec.CORRELATION]}
+        self._request(mqtt.publish(topic, encode_body(self.name), 1, 1, level=mqtt.V5, properties=properties))
+
+
+def login_of(user, *, realm="default", is_guest=False, may_register=True, may_call=True, hello=()):
     if is_guest:
         return Login(user=user, realm=realm, hello=hello)
-    permissions = {"register": ["**"] if may_register else []}
+    permissions = {"register": ["**"] if may_register else [], "call": ["**"] if may_call else []}
+    permissions |= {"publish": ["**"], "subscribe": ["**"]}  # Neither may stand in for the others.
     claims = {"sub": user, "realm": realm, "exp": time.time() + 3600, "permissions": permissions}
     return Login(token=jwt.encode(claims, jwt.Key.load(SECRET, "HS256")), realm=realm, hello=hello)
 
@@ -108,6 +137,38 @@ class ProviderMachine(RuleBasedStateMachine):
         self.search.counts[question, answer] += 1
         if was_allowed != is_allowed:
             raise Disagreement(f"{question} was wrongly {answer}", str(rivalry))
+
+    @rule(lacks=choice("", "", *DEVICE_CONDITIONS), nodes=st.tuples(numbers, numbers, numbers))
+    def call_device(self, lacks, nodes):
+        user = f"pump{secrets.token_hex(8)}"
+        name = f"others.{user}.read" if lacks == "listed name" else f"devices.{user}.read"
+        topic = {"exact topic": f"devices.{user}.*", "unshared": f"$share.group.{name}"}.get(lacks, name)
+        caller_login = login_of("ann", realm="acme" if lacks == "same realm" else "default", may_call=lacks != "call")
+        logins = (login_of(user, may_register=lacks != "register"), login_of(f"{user}-rival"), caller_login)
+        device, rival, caller = clients = Device(user), Device("rival"), Caller("caller")
+
+        with contextlib.ExitStack() as cleanup:
+            for client, node, login in zip(clients, nodes, logins, strict=True):
+                cleanup.callback(client.disconnect)
+                assert client.log_in(self.nodes[node], login)
+            device.subscribe(topic)
+            assert rival.subscribe(f"devices.{user}.rival")
+            if lacks == "connection":
+                device.disconnect()
+                wait_until(lambda: not self.nodes.is_connected(user), "the node to see the connection close")
+
+            def is_settled():
+                if lacks != "connection":
+                    device.flush()
+                return device.last_publication or caller.has_response()
+
+            caller.start_call(name)
+            wait_until(is_settled, "the call to arrive or fail")
+            self.compare(DEVICE_QUESTION, not lacks, device.last_publication is not None, lacks)
+            if not lacks:
+                rival.answer(device.last_publication)
+                device.answer(device.last_publication)
+                self.compare("answer of another device", False, caller.result() != user, nodes)
 
     @rule(rivalry=rivalries)
     def register_rival(self, rivalry):
