@@ -60,6 +60,7 @@ from relay.http.origin import allows, same_host
 from relay.http.request import Request
 from relay.util.coroutines import start_coroutine
 from relay.util.timer_wheel import TimerCall, TimerWheel
+from relay.wire.names import EVERY_REALM
 from relay.wire.trace_context import fields_of_headers
 
 PREFIX: Final = "relay_"
@@ -548,11 +549,9 @@ class ApiKeyAuthenticator:
             self._on_rejected(request.caller.address, reason)
             raise HttpError(HTTPStatus.FORBIDDEN, reason)
 
-        return Caller(
-            name=f"{login.user} (site login)",
+        return attrs.evolve(
+            _caller_with_role(f"{login.user} (site login)", login.role, login.realm),
             address=request.caller.address,
-            realm=login.realm,
-            permissions=PERMISSIONS[login.role],
             expires_at=self._wall() + self._config.login_s,  # The site checks a stream only when it begins.
         )
 
@@ -670,7 +669,10 @@ def source_of(caller: Caller) -> str:
     """
     # Stored by relay 1.0: a session's identifier has no ``enqueue``, which a key has for the same names as ``push``.
     permit = msgspec.structs.replace(caller.name_permissions.permit, enqueue=msgspec.UNSET)
-    parts = [caller.source, caller.realm, sorted(caller.permissions), permit]
+    configured_realm = caller.realm if caller.reach == "own" else ""
+    if caller.reach == "all" and "admin" not in caller.permissions:
+        configured_realm = EVERY_REALM
+    parts = [caller.source, configured_realm, sorted(caller.permissions), permit]
     if caller.authrole:  # Stored by relay 0.4: a session's identifier has no place for an empty one.
         parts.append(caller.authrole)
     if caller.is_confined:
@@ -692,17 +694,22 @@ def _permissions_of(identity: Identity) -> frozenset[Permission]:
 
 def caller_for(name: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
     """Build the caller for an API key or certificate in the configuration."""
-    name_permissions = Permissions(_permit_for_names(config.names))
-    return Caller(
-        name=name,
-        realm=config.realm,
-        permissions=PERMISSIONS[config.role],
-        name_permissions=name_permissions,
+    caller = _caller_with_role(name, config.role, config.realm)
+    return attrs.evolve(
+        caller,
+        name_permissions=Permissions(_permit_for_names(config.names)),
         may_log_out=isinstance(config, ApiKey) and config.may_log_out,
         source=source,
         authrole=config.authrole,
-        is_confined=config.role == "admin" and bool(config.realm),
+        is_confined=config.role == "admin" and bool(caller.realm),
     )
+
+
+def _caller_with_role(name: str, role: Role, realm: str) -> Caller:
+    """Build a caller from the operator's settings. Only there does ``*`` stand for all realms, never in a token."""
+    if realm == EVERY_REALM:
+        return Caller(name=name, permissions=PERMISSIONS[role], reach="all")
+    return Caller(name=name, permissions=PERMISSIONS[role], realm=realm)
 
 
 def _split_authorization(authorization: bytes) -> tuple[bytes, bytes]:

@@ -17,12 +17,13 @@ from relay.admin.dispatcher import Caller
 from relay.admin.schema.base import Permission
 from relay.config.api import Api
 from relay.config.auth import Permit
-from relay.core.auth.grant import permit_from_lists
+from relay.core.auth.grant import check_user, permit_from_lists
 from relay.core.auth.sources import source_name
 from relay.core.identity import Identity
 from relay.core.permissions import Action, backend_permissions
 from relay.errors import Unauthenticated
 from relay.wire.handshake import Hello
+from relay.wire.names import check_realm
 
 SOURCE: Final = "api-session"
 """The prefix of ``Identity.source`` for sessions that were opened with an API key."""
@@ -95,6 +96,9 @@ class ApiKeySessions:
             raise Unauthenticated(
                 f"the API key is for realm {realm!r} (api.keys), but the client asked for {hello.realm!r}"
             )
+        if hello.realm:
+            check_user(hello.realm, "realm")
+            check_realm(hello.realm)
         return attrs.evolve(identity, realm=hello.realm or identity.realm)
 
     def review(self, identity: Identity) -> Identity:

@@ -7,13 +7,14 @@ applications override that to add retries or to record calls.
 
 from __future__ import annotations
 
+import base64
 import logging
 import math
 import secrets
 import time
 from collections.abc import Generator, Mapping
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -21,9 +22,12 @@ from relay.backend import _options
 from relay.backend._http import encode_request, is_text
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList, RoomSummary, _Tracked
 from relay.errors import BadBody, DeadlineExceeded
-from relay.wire.bodies import refuse_masked_secrets
+from relay.wire import kinds
+from relay.wire.bodies import decode_body, refuse_masked_secrets
 from relay.wire.job_tracking import POLL_S, Cancellation, JobHandle, JobStatus, StatusChanges, create_key, with_tracking
 from relay.wire.names import check_name
+
+_DEADLINE_FRACTION: Final = 0.9
 
 _log = logging.getLogger("relay.backend")
 
@@ -52,6 +56,20 @@ def push(name: str, value: Any, options: dict[str, Any]) -> Operation[Pushed]:
     _options.check_options("push", options, _options.PUSH)
     reply = yield _request("push", name=name, **body_field(value), **options)
     return msgspec.convert(reply, Pushed)
+
+
+def call(name: str, value: Any, options: dict[str, Any], timeout_s: float) -> Operation[Any]:
+    _options.check_options("call", options, _options.CALL)
+    if options.get("deadline_ms", 0) >= timeout_s * 1000:
+        raise BadBody(f"deadline_ms must be below the back end's timeout_s, which is {timeout_s:g} s; raise that")
+    # The node must give up first, so that the provider learns of it, and the caller gets the reason.
+    deadline_ms = options.pop("deadline_ms", 0) or math.ceil(timeout_s * 1000 * _DEADLINE_FRACTION)
+
+    reply = yield _request("call", name=name, deadline_ms=deadline_ms, **job_body_field(value), **options)
+    if "body" in reply or "text" in reply:
+        return reply.get("body", reply.get("text"))
+    codec = kinds.CODEC_NUMBERS.get(reply.get("codec", "raw"), kinds.RAW)
+    return decode_body(base64.b64decode(reply.get("data", "")), codec)
 
 
 def enqueue(
@@ -107,6 +125,7 @@ def log_out(user: str, realm: str) -> Operation[LoggedOut]:
     reply = yield _request("token.revoke", user=user, realm=realm, issuer_time_us=time.time_ns() // 1000)
     result = LoggedOut(reply["sessions"])
     result.realm = reply.get("realm", "")
+    result.realms = tuple(reply.get("realms", ()))
     result.missing = _describe_missing_nodes(reply)
     if result.missing:
         _log.warning("the logout of %r has not reached every node yet: %s", user, "; ".join(result.missing))

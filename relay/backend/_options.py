@@ -13,6 +13,7 @@ _STORED: Final = frozenset({"deliver_at", "priority", "ordering_key"})
 
 PUBLISH: Final = _MESSAGE | {"tags", "conflation_key", "retained", "skip_history", "count"}
 PUSH: Final = _MESSAGE | _STORED | {"user", "device", "session", "everybody", "queue", "level", "count"}
+CALL: Final = frozenset({"codec", "metadata", "user", "session", "deadline_ms"})
 ENQUEUE: Final = _MESSAGE | _STORED | {"name", "delay_s", "cancel_key", "track", "handle_secret"}
 
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import copy
 import secrets
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import jwt
 
 from relay.backend._options import describe_unknown_option
+from relay.backend._realms import SignedRealms, choose_realm
 from relay.errors import ConfigError
-from relay.wire.names import check_name, check_pattern
+from relay.wire.names import EVERY_REALM, check_name, check_pattern
 
 TOKEN_LIFETIME_S: Final = 600.0
 SECRET_BYTES_MIN: Final = 32
@@ -23,7 +25,11 @@ _KNOWN_CLAIMS: Final = frozenset(
 
 
 class TokenSigner:
-    """The methods of both back ends that make no request."""
+    """The methods of both back ends that make no request.
+
+    Attributes:
+        realm_name: The name that was given to ``realm``, or "".
+    """
 
     def __init__(self, secret: str | bytes, algorithm: str, audience: str, issuer: str) -> None:
         self._secret = secret.encode() if isinstance(secret, str) else secret
@@ -31,6 +37,26 @@ class TokenSigner:
             raise ConfigError(f"secret: it has {len(self._secret)} bytes, but at least {SECRET_BYTES_MIN} are needed")
         self._algorithm = algorithm
         self._claims = {name: value for name, value in (("aud", audience), ("iss", issuer)) if value}
+        self._signed_realms = SignedRealms()
+        self.realm_name = ""
+
+    def realm(self, name: str) -> Self:
+        """Return a back end whose requests, tokens and logouts are all in the realm (tenant) ``name``.
+
+        It shares this one's connections, and costs so little that you can make one for each request. The API key must
+        have that realm or ``realm: "*"``. The name ``*`` stands for all realms, for logouts and for a ``Worker``.
+        """
+        if not isinstance(name, str) or not name:
+            raise ConfigError(f"realm: expected a non-empty string, not {name!r}; convert a numeric ID with str()")
+        tenant = copy.copy(self)
+        tenant.realm_name = choose_realm(self.realm_name, name)
+        return tenant
+
+    def _in_realm(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return the fields of a request, with this back end's realm."""
+        if not self.realm_name:
+            return fields
+        return {**fields, "realm": choose_realm(self.realm_name, fields.get("realm", ""))}
 
     def token(
         self,
@@ -63,10 +89,18 @@ class TokenSigner:
         # iat keeps its fraction, so that log_out can tell apart the tokens of one second.
         standard_claims = {"sub": user, "iat": now, "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
         payload = {**standard_claims, **self._claims, **(claims or {}), **known_claims}
+        realm = choose_realm(self.realm_name, payload.get("realm", ""))
+        if realm == EVERY_REALM:
+            raise ConfigError("a token is for one realm, and cannot be for *; sign it with backend.realm(NAME)")
+        if realm:
+            payload["realm"] = realm
+
         try:
-            return jwt.encode(payload, jwt.Key.load(self._secret, self._algorithm))
+            token = jwt.encode(payload, jwt.Key.load(self._secret, self._algorithm))
         except (jwt.PyJWTError, ValueError) as error:
             raise ConfigError(f"cannot sign with this secret and the algorithm {self._algorithm}: {error}") from None
+        self._signed_realms.add(realm)
+        return token
 
     def subscription_token(
         self,

@@ -74,6 +74,17 @@ class Backend(TokenSigner):
         """
         return _run(self, _operations.push(name, value, options))
 
+    def call(self, name: str, value: Any = b"", **options: Any) -> Any:
+        """Call a procedure, which a plugin, a client or an MQTT device provides, and return its result.
+
+        Raises ``NoProvider`` if nobody provides it, or the ``RelayError`` with which it has failed.
+
+        Args:
+            options: Other fields of the API's ``call``, such as ``user`` or ``metadata``. ``deadline_ms`` must be
+                below ``timeout_s``, and is by default nine tenths of it.
+        """
+        return _run(self, _operations.call(name, value, options, self._transport.settings.timeout_s))
+
     def enqueue(
         self,
         queue: str,
@@ -163,7 +174,7 @@ class Backend(TokenSigner):
         The API key needs ``may_log_out`` or the role ``operate``. A token that is signed afterwards works at once.
 
         Args:
-            realm: The user's realm. The default is every realm that the API key may use.
+            realm: The user's realm. The default is this back end's, or else every realm that the API key may use.
         """
         return _run(self, _operations.log_out(user, realm))
 
@@ -200,7 +211,9 @@ class Backend(TokenSigner):
 
     def request(self, operation: str, /, **fields: Any) -> dict[str, Any]:
         """Run any operation in ``docs/reference/http-api.md``, such as ``broadcast``, and return its reply."""
-        return self._transport.post(operation, fields)
+        if self._signed_realms.unchecked:
+            self._signed_realms.check(self._transport.post("whoami", {}))
+        return self._transport.post(operation, self._in_realm(fields))
 
     def close(self) -> None:
         """Close the idle connections. A later request opens a new one."""

@@ -22,7 +22,7 @@ from relay.wire.job_tracking import WAIT_S_MAX, Cancellation, JobStatus
 class AsyncBackend(TokenSigner):
     """A back end's access to relay from asyncio. It needs the extra ``async-backend``.
 
-    It has the arguments, methods and errors of ``Backend``. Await every method except ``token`` and
+    It has the arguments, methods and errors of ``Backend``. Await every method except ``realm``, ``token`` and
     ``subscription_token``, which make no request, and ``follow_job``, which is for ``async for``. A call that you
     cancel may still take effect.
 
@@ -60,6 +60,10 @@ class AsyncBackend(TokenSigner):
     async def push(self, name: str, value: Any = b"", **options: Any) -> Pushed:
         """Send a direct message called ``name``, for example with ``user="ann"``."""
         return await _run(self, _operations.push(name, value, options))
+
+    async def call(self, name: str, value: Any = b"", **options: Any) -> Any:
+        """Call a procedure, which a plugin, a client or an MQTT device provides, and return its result."""
+        return await _run(self, _operations.call(name, value, options, self._transport.settings.timeout_s))
 
     async def enqueue(
         self,
@@ -138,7 +142,9 @@ class AsyncBackend(TokenSigner):
 
     async def request(self, operation: str, /, **fields: Any) -> dict[str, Any]:
         """Run any operation in ``docs/reference/http-api.md``, such as ``broadcast``, and return its reply."""
-        return await self._transport.post(operation, fields)
+        if self._signed_realms.unchecked:
+            self._signed_realms.check(await self._transport.post("whoami", {}))
+        return await self._transport.post(operation, self._in_realm(fields))
 
     async def close(self) -> None:
         """Close this event loop's connections, once no request is running. A later request opens a new one."""

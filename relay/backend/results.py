@@ -14,11 +14,13 @@ class LoggedOut(int):
 
     Attributes:
         missing: A description of each node that may not have the logout yet, and so may still serve the user.
-        realm: The realm in which the user was logged out, or "*" for all. It is empty if the server does not say.
+        realm: The realm in which the user was logged out, or "*" for all.
+        realms: The realms in which sessions were closed.
     """
 
     missing: tuple[str, ...] = ()
     realm: str = ""
+    realms: tuple[str, ...] = ()
 
 
 class Published(msgspec.Struct, frozen=True):

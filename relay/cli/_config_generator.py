@@ -100,7 +100,7 @@ _KEYS: Final = """\
       may_log_out: true
     - name: operator                # may do everything, also in the console
       role: admin
-      realm: ""                     # sees the sessions of all realms, and logs a user out in all
+      realm: "*"                    # may act in any realm (tenant)
       hash: {operator_hash}
       session_listeners: [stream]   # where the relay command may use it as --token
 """

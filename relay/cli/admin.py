@@ -10,6 +10,7 @@ The ``cluster`` group also gets hand-written commands, such as ``init`` and ``ba
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -28,6 +29,7 @@ from relay.cli.param_types import FiniteRange, json_object, yaml_or_file
 from relay.cli.profile import profile
 from relay.cli.raft import REMOVAL_WARNING, init
 from relay.config.loader.schema import description, strip_metadata
+from relay.wire.names import EVERY_REALM
 
 DESTRUCTIVE_OPERATIONS: Final = frozenset(
     (
@@ -38,6 +40,7 @@ DESTRUCTIVE_OPERATIONS: Final = frozenset(
         "queue.purge",
         "queue.forget",
         "queue.remove",
+        "realm.delete",
         "retained.delete",
         "room.close",
         "room.reload",
@@ -117,8 +120,19 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
 
     click_command.params = [*options, *click_command.params]
     if operation.name in DESTRUCTIVE_OPERATIONS:
-        require_confirmation(click_command, WARNINGS.get(operation.name, ""))
+        describe_scope = partial(_describe_realm, operation) if operation.names_realm else None
+        require_confirmation(click_command, WARNINGS.get(operation.name, ""), describe_scope=describe_scope)
     return click_command
+
+
+def _describe_realm(operation: Operation[Any, Any], options: dict[str, Any]) -> str:
+    """Say where a command will act, as far as that is known before it has connected."""
+    if options["realm"] == EVERY_REALM:
+        return "It acts in all realms."
+    if options["realm"]:
+        return f"It acts in the realm {options['realm']}."
+    otherwise = "in all realms" if operation.spans_realms else "in the realm default"
+    return f"Without --realm, it acts {otherwise}, unless your credential is for one realm."
 
 
 def _refer_to_commands(text: str) -> str:
@@ -145,7 +159,7 @@ def _reject_user_meant_as_filter(options: dict[str, Any]) -> None:
 def _request_fields(struct: type) -> tuple[inspect.Field, ...]:
     type_info = inspect.type_info(struct)
     assert isinstance(type_info, inspect.StructType)
-    return type_info.fields
+    return tuple(field for field in type_info.fields if field.name != "realm")  # ``--realm`` sets it.
 
 
 def _build_option(key: str, field: inspect.Field) -> click.Option:

@@ -12,6 +12,7 @@ import msgspec
 
 from relay.admin.schema.base import NAME_PATTERN, PATTERN_PATTERN, Operation, Request
 from relay.admin.schema.catalog import PREFIX
+from relay.admin.schema.sessions import SessionsChanged
 from relay.cli.client_run import Command, Options, run_command
 from relay.cli.exit_codes import FAILED
 from relay.cli.node_names import add_node_names
@@ -21,6 +22,7 @@ from relay.client.aio import Client
 from relay.errors import BadBody, DeadlineExceeded
 from relay.util.escaping import escape
 from relay.wire.hosts import bracket_host
+from relay.wire.names import EVERY_REALM
 
 TIMESTAMP_SUFFIX: Final = "_at_ms"
 """The suffix of timestamp fields."""
@@ -96,6 +98,10 @@ Row = dict[str, Any]
 
 def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
     """Run one operation and return the exit status."""
+    if options["realm"]:
+        request = {**request, "realm": options["realm"]}
+    if options["realm"] == EVERY_REALM:
+        options = {**options, "realm": ""}  # The session itself is in one realm.
 
     async def command(client: Client, options: Options) -> int:
         arguments = {name: value for name, value in request.items() if value is not None}
@@ -113,11 +119,9 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
             echo_json(reply)
         else:
             await add_node_names(client, operation.name, reply)
-            if operation.name == "token.revoke":
-                _print_revoked_realm(reply.pop("realm", ""), reply["sessions"])
-            elif operation.name in ("session.end", "session.refresh") and not reply["sessions"]:
-                echo("relay: no session matched; a key for one realm does not see the others", err=True)
-            elif operation.name in ("tunnel.list", "tunnel.open"):
+            if operation.names_realm:
+                _print_realm(operation, reply)
+            if operation.name in ("tunnel.list", "tunnel.open"):
                 _complete_tunnel_urls(reply.get("tunnels", [reply]), client.address.host)
             _print_reply(reply)
 
@@ -230,14 +234,22 @@ def summary(row: Row) -> str:
     return "  ".join(f"{_heading(name)} {text}" for name, text in texts.items() if text)
 
 
-def _print_revoked_realm(realm: str, session_count: int) -> None:
-    """Say where a revocation applies, if the node has reported it. Scripts expect only the count on stdout."""
-    if realm == "*":
-        echo("relay: revoked in all realms", err=True)
-    elif realm:
-        echo(f"relay: revoked only in realm {_format_value('realm', realm)}", err=True)
-        if not session_count:
-            echo("relay: no session matched there; for another realm, use its key or --of-realm", err=True)
+def _print_realm(operation: Operation[Any, Any], reply: Row) -> None:
+    """Take the realm out of ``reply``, and say it on stderr, since scripts expect only the result on stdout."""
+    realm = reply.pop("realm", "default")
+    place = "all realms" if realm == EVERY_REALM else f"realm {_format_value('realm', realm)}"
+    if operation.reply is not SessionsChanged:
+        if is_terminal(err=True):
+            echo(f"relay: in {place}", err=True)
+        return
+
+    affected = reply.pop("realms")
+    if realm == EVERY_REALM and affected:
+        place += f"; the sessions were in {_format_value('realms', affected)}"
+    echo(f"relay: done in {place}", err=True)
+    if not affected:
+        hint = "" if realm == EVERY_REALM else "; for another realm, use --realm with a key that may name it"
+        echo(f"relay: no session matched{hint}", err=True)
 
 
 def _print_reply(reply: Row) -> None:

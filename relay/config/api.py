@@ -27,14 +27,14 @@ class ApiKey(Section, frozen=True, kw_only=True):
         Meta(
             description="`read`: view everything except secrets; `publish`: only publish, push and call; `operate`: "
             "both, and manage sessions, channels and queues; `admin`: everything, but backups and the key-value store "
-            "only if `realm` is empty"
+            "only if `realm` is `*`"
         ),
     ] = "publish"
     realm: Annotated[
         str,
         Meta(
-            description="realm that the key may use; empty: all realms for sessions and revocations, and `default` for "
-            "everything else"
+            description="realm that the key may use; `*`: the one that each request names; empty: like `*` for an "
+            "`admin`, and otherwise all realms for sessions and revocations, but `default` for everything else"
         ),
     ] = "default"
     names: Annotated[

@@ -137,15 +137,15 @@ class INode(TypedInterface, metaclass=ZopeInterface):
         """
 
     def operate(self, operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
-        """Run an admin operation, for example ``await node.operate("session.end", {"user": "ann"})``.
+        """Run an admin operation, for example ``await node.operate("session.end", {"user": "ann"}, "acme")``.
 
         The operation starts immediately, even if you do not await it.
 
         Args:
             operation: The name of an operation in ``relay.admin.schema.catalog``.
             request: The fields of its request.
-            realm: The realm to act on. If this is "", the operation acts on all realms. An operation that needs a
-                single realm then uses the realm ``default``.
+            realm: The only realm in which it may act. If this is "" or "*", the request's field ``realm`` decides.
+                Without either, an operation on sessions or tokens acts in all realms, and any other in ``default``.
 
         Returns:
             A Deferred that fires with the response struct, or fails with ``RelayError``.

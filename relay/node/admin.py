@@ -195,7 +195,9 @@ class AdminService(NodeService):
             auth.catch_up.check_login,
         )
         core.sessions.rights.reviewers[SOURCE] = keys.review
-        self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)
+        self.api = RestApi(
+            dispatcher, keys, config.api.request_bytes_max, lambda: {each.listener.realm for each in listeners.values()}
+        )
 
         collect_all = _metrics_source(node, lambda: self.metrics.families())
         self.metrics: MetricsEndpoint = MetricsEndpoint(

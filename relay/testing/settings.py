@@ -59,7 +59,7 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     settings["listeners"] = _listeners(file.get("listeners") or [], extra.get("listeners", []), ports)
 
     api = settings.get("api") or {}
-    key = {"name": "relay.testing", "role": "admin", "hash": _hash_of(api_key), "realm": ""}
+    key = {"name": "relay.testing", "role": "admin", "hash": _hash_of(api_key), "realm": "*"}
     settings["api"] = {"this_machine": "nobody", **api, "keys": [*api.get("keys", []), key]}
 
     auth = settings.get("auth") or {}

@@ -64,7 +64,7 @@ config:
       - {name: backend, role: publish}  # its hash is RELAY_API__KEYS__0__HASH
       - name: operator                  # its hash is RELAY_API__KEYS__1__HASH
         role: admin
-        realm: ""                       # sees all realms, and may back up their data
+        realm: "*"                      # sees all realms, and may back up their data
         session_listeners: [stream]     # where the relay command may use it as --token
   channels:
     - {pattern: "room.*", history: {kind: durable, messages_max: 1000, bytes_max: 8MiB, age_s_max: 1d}}

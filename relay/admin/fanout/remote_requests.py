@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay import errors
-from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.dispatcher import AdminDispatcher, Caller, Reach
 from relay.admin.schema.base import Operation, Request
 from relay.admin.schema.catalog import OPERATIONS
 from relay.core.auth.grant import pattern_lists, permit_from_lists
@@ -59,6 +59,7 @@ class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
         user: The user that the permissions apply to.
         only: For a list operation, the names of the rows to return instead of a page.
         verbatim_bodies: As in ``Caller``.
+        reach: As in ``Caller``.
     """
 
     request: msgspec.Raw
@@ -69,6 +70,7 @@ class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
     user: str
     only: tuple[str, ...] = ()
     verbatim_bodies: bool = False
+    reach: Reach = "own"
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(RemoteRequest)
@@ -89,6 +91,7 @@ def encode_request(
         user=permissions.user,
         only=only,
         verbatim_bodies=caller.verbatim_bodies,
+        reach=caller.reach,
     )
     return Message(kinds.PULL, operation.name, _encode(forwarded), kinds.MSGPACK)
 
@@ -207,6 +210,7 @@ class RemoteRequestHandler:
             name=forwarded.who,
             address=forwarded.address,
             realm=forwarded.realm,
+            reach=forwarded.reach,
             forwarded=True,
             only_rows=forwarded.only,
             verbatim_bodies=forwarded.verbatim_bodies,

@@ -100,6 +100,7 @@ class JobOperations:
         # A key's ``names`` limit every operation, even if it has got hold of a handle for another queue.
         require(caller.name_permissions, "manage", "queue", JobHandle.parse(request.handle).queue)
         command = {"op": op, **msgspec.structs.asdict(request)}
+        del command["realm"]
         return await run_queue_command(self._requester, self._queues, caller, HANDLE_REQUESTS, command)
 
     async def _run_now(self, request: OneJob, caller: Caller) -> JobAdvanced:

@@ -144,7 +144,7 @@ class RetainedOperations:
         dispatcher.register(schema.DELETE_RETAINED, self._delete)
 
     async def _list(self, request: ListRetained, caller: Caller) -> RetainedPage:
-        realm = caller.realm or "default"
+        realm = caller.realm
         matches = name_filter(request.pattern, request.search)
 
         def may_see(name: str) -> bool:
@@ -170,7 +170,7 @@ class RetainedOperations:
     async def _delete(self, request: DeleteRetained, caller: Caller) -> RetainedDeleted:
         """Publish an empty value. Every version and every store treats that as a deletion, on all nodes."""
         require(caller.name_permissions, "manage", "channel", request.channel)
-        if not await self._values.read(caller.realm or "default", [request.channel]):
+        if not await self._values.read(caller.realm, [request.channel]):
             return RetainedDeleted(deleted=False)
 
         frame = Message(kinds.PUBLISH, request.channel, flags=kinds.RETAINED, seq=SEQ)

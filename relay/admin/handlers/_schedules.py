@@ -29,7 +29,7 @@ class ScheduleOperations:
 
     async def _list(self, request: ListSchedules, caller: Caller) -> SchedulePage:
         hub = self._hub
-        realm = caller.realm or "default"
+        realm = caller.realm
         schedules = {schedule.name: schedule for schedule in hub.config.schedules if schedule.realm == realm}
         contains_search = name_filter("", request.search)
 

@@ -91,7 +91,7 @@ class ChannelOperations:
         dispatcher.register(schema.REMOVE, self._remove)
 
     async def _list(self, request: ListChannels, caller: Caller) -> ChannelPage:
-        realm = caller.realm or "default"
+        realm = caller.realm
         activity = self.activity
         subscribed = self._hub.realms[realm].channels if realm in self._hub.realms else {}
         matches = name_filter(request.pattern, request.search)
@@ -142,7 +142,7 @@ class ChannelOperations:
 
         These are channels that have a stored history, a last value or recent publications.
         """
-        realm = caller.realm or "default"
+        realm = caller.realm
         active = set(self.activity.names(realm))
         reads_retained = self._retained.is_read_for(caller)
         if caller.only_rows or (request.pattern and not names.is_pattern(request.pattern)):
@@ -167,7 +167,7 @@ class ChannelOperations:
     async def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
         name = request.channel
         require(caller.name_permissions, "subscribe", "channel", name)
-        realm_name = caller.realm or "default"
+        realm_name = caller.realm
         realm = self._hub.realms.get(realm_name)
         channel = None if realm is None else realm.channels.get(name)
         members = 0 if channel is None else len(channel.members)
@@ -206,7 +206,7 @@ class ChannelOperations:
     async def _purge(self, request: PurgeHistory, caller: Caller) -> HistoryPurged:
         name = request.channel
         require(caller.name_permissions, "manage", "channel", name)
-        await self._router.purger.purge(caller.realm or "default", name)
+        await self._router.purger.purge(caller.realm, name)
         return HistoryPurged()
 
     def _describe_message(self, message: Message, caller: Caller) -> MessageShown:
@@ -226,7 +226,7 @@ class ChannelOperations:
     async def _subscribe(self, request: Subscribe, caller: Caller) -> MembershipChanged:
         """Subscribe a user's sessions. Repeating a membership with the same role changes nothing."""
         require(caller.name_permissions, "subscribe", "channel", request.channel)
-        realm = caller.realm or "default"
+        realm = caller.realm
         if request.session or request.expires_in_s:
             subscription = SessionSubscription(
                 realm, request.user, request.channel, request.role, request.session, request.expires_in_s
@@ -239,7 +239,7 @@ class ChannelOperations:
 
     async def _unsubscribe(self, request: Member, caller: Caller) -> MembershipChanged:
         require(caller.name_permissions, "subscribe", "channel", request.channel)
-        realm = caller.realm or "default"
+        realm = caller.realm
         changed = request.channel in self._memberships.channel_roles(realm, request.user)
         await self._memberships.change(realm, request.user, request.channel, None)
         return MembershipChanged(changed=changed)
@@ -256,7 +256,7 @@ class ChannelOperations:
 
     def _unsubscribe_sessions(self, request: Remove, caller: Caller) -> int:
         """Unsubscribe a user's sessions and notify their clients. Return the number of sessions."""
-        realm = self._hub.realms.get(caller.realm or "default")
+        realm = self._hub.realms.get(caller.realm)
         sessions = [] if realm is None else list(realm.users.get(request.user, ()))
 
         reason = Denied("unsubscribed by the server")

@@ -20,7 +20,6 @@ from relay.config.auth import Permit
 from relay.core.authorization import require
 from relay.core.permissions import Permissions
 from relay.core.sessions.internal_session import SEQ
-from relay.errors import Denied
 from relay.keys.kv.internal_keys import CONFIG_PREFIX
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
@@ -63,50 +62,42 @@ class DocumentOperations:
         dispatcher.register(schema.SAVE_DOCUMENT, self._save)
 
     async def _list(self, request: schema.ListDocuments, caller: Caller) -> schema.DocumentPage:
-        realm = _authorized_realm(request.realm, caller)
+        caller.require_node_wide()
         require(caller.name_permissions, "subscribe", "channel", "config.**")
         state, is_stale = await read_state(self._open_keys(DEFAULT_GROUP))
 
-        base = f"{CONFIG_PREFIX}{quote(realm, safe='')}/"
+        base = f"{CONFIG_PREFIX}{quote(caller.realm, safe='')}/"
         matching = state.keys.with_prefix(base + request.prefix, base + key_after(request.after))
         pairs = list(islice(matching, request.limit + 1))
         rows = tuple(
             schema.DocumentListed(name=pair.key.removeprefix(base), revision=pair.mod_revision, version=pair.version)
             for pair in pairs[: request.limit]
         )
-        realms = (caller.realm,) if caller.realm else tuple(islice(_realms_in(state), PAGE_DEFAULT))
+        realms = tuple(islice(_realms_in(state), PAGE_DEFAULT)) if caller.reach == "all" else (caller.realm,)
         next_cursor = rows[-1].name if len(pairs) > len(rows) else ""
         return schema.DocumentPage(documents=rows, next=next_cursor, realms=realms, stale=is_stale)
 
     async def _show(self, request: schema.ShowDocument, caller: Caller) -> schema.DocumentShown:
-        realm = _authorized_realm(request.realm, caller)
+        caller.require_node_wide()
         require(caller.name_permissions, "subscribe", "channel", f"config.{request.name}")
-        shown = await self._call("$config.get", {"name": request.name}, realm, caller, schema.DocumentShown)
+        shown = await self._call("$config.get", {"name": request.name}, caller, schema.DocumentShown)
         state = self._open_keys(DEFAULT_GROUP).state
-        return msgspec.structs.replace(shown, read_only=self._is_read_only(state, realm, request.name))
+        return msgspec.structs.replace(shown, read_only=self._is_read_only(state, caller.realm, request.name))
 
     async def _save(self, request: schema.SaveDocument, caller: Caller) -> schema.DocumentSaved:
-        realm = _authorized_realm(request.realm, caller)
+        caller.require_node_wide()
         require(caller.name_permissions, "publish", "channel", f"config.{request.name}")
         arguments = {"name": request.name, "text": request.text, "format": request.format, "revision": request.revision}
-        return await self._call("$config.put", arguments, realm, caller, schema.DocumentSaved)
+        return await self._call("$config.put", arguments, caller, schema.DocumentSaved)
 
-    async def _call[T](self, procedure: str, arguments: object, realm: str, caller: Caller, reply_type: type[T]) -> T:
+    async def _call[T](self, procedure: str, arguments: object, caller: Caller, reply_type: type[T]) -> T:
         message = Message(kinds.PULL, procedure, msgspec.json.encode(arguments), kinds.JSON, seq=SEQ)
-        in_realm = attrs.evolve(caller, realm=realm, name_permissions=CONFIG_PERMISSIONS)
-        reply = self._requester.request(in_realm, self._router.procedures.route_call, message)
+        editor = attrs.evolve(caller, name_permissions=CONFIG_PERMISSIONS)
+        reply = self._requester.request(editor, self._router.procedures.route_call, message)
         if not isinstance(reply, Message):
             reply = await reply
         decoded: T = decode_body(reply.body, reply.codec, reply_type)
         return decoded
-
-
-def _authorized_realm(realm: str, caller: Caller) -> str:
-    """Return the realm that a request is for, or raise ``Denied``."""
-    caller.require_node_wide()
-    if caller.realm and realm not in ("", caller.realm):
-        raise Denied(f"the caller belongs to realm {caller.realm}; use an API key for all realms")
-    return realm or "default"
 
 
 def _realms_in(state: KeyValueState) -> Iterator[str]:

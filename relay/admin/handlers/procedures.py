@@ -49,7 +49,7 @@ class ProcedureOperations:
         dispatcher.register(schema.SHOW_PROCEDURE, self._show)
 
     def _realm_procedures(self, caller: Caller) -> dict[str, Procedure]:
-        realm = self._hub.realms.get(caller.realm or "default")
+        realm = self._hub.realms.get(caller.realm)
         return {} if realm is None else realm.procedures
 
     async def _list(self, request: ListProcedures, caller: Caller) -> ProcedurePage:

@@ -68,7 +68,7 @@ class QueueOperations:
         dispatcher.register(schema.RESUME, self._resume)
 
     async def _list(self, request: ListQueues, caller: Caller) -> QueuePage:
-        realm = caller.realm or "default"
+        realm = caller.realm
         all_queues = self._queues.registry.queues
         matches = name_filter(request.pattern, request.search)
         now_ms = self._queues.registry.now_ms()

@@ -38,14 +38,14 @@ class RoomOperations:
         require(caller.name_permissions, "call", "room", request.room)
         properties = self._validate_properties(request.properties)
         criteria = JoinCriteria(request.room, join=False, create=True, properties=properties, private=request.private)
-        access = await self._require_manager().create_empty_room(caller.realm or "default", criteria, request.wait_s)
+        access = await self._require_manager().create_empty_room(caller.realm, criteria, request.wait_s)
         return schema.CreateRoomResponse(room=access.room, code=access.code)
 
     async def _list(self, request: schema.ListRoomsRequest, caller: Caller) -> schema.ListRoomsResponse:
         if self._manager is None:
             return schema.ListRoomsResponse(rooms=())
 
-        realm = caller.realm or "default"
+        realm = caller.realm
         runners = {runner.name: runner for runner in self._manager.host.runners.values() if runner.realm == realm}
         checkpoints = self._manager.checkpoints
         stored = {} if checkpoints is None else checkpoints.set_aside.describe(realm)
@@ -72,18 +72,18 @@ class RoomOperations:
 
     async def _reload(self, request: schema.ReloadRoomRequest, caller: Caller) -> schema.ReloadRoomResponse:
         require(caller.name_permissions, "call", "room", request.room)
-        problems = await self._require_manager().reload(caller.realm or "default", request.room)
+        problems = await self._require_manager().reload(caller.realm, request.room)
         return schema.ReloadRoomResponse(problems=tuple(problems))
 
     async def _call(self, request: schema.CallRoomRequest, caller: Caller) -> schema.CallRoomResponse:
         require(caller.name_permissions, "call", "room", request.room)
         call = BackendCall(request.room, request.method, self._encode_arguments(request.arguments))
-        result = await self._require_manager().send_backend_request(caller.realm or "default", call)
+        result = await self._require_manager().send_backend_request(caller.realm, call)
         return schema.CallRoomResponse(result=msgspec.json.decode(result))
 
     async def _close(self, request: schema.CloseRoomRequest, caller: Caller) -> schema.CloseRoomResponse:
         require(caller.name_permissions, "call", "room", request.room)
-        await self._require_manager().send_backend_request(caller.realm or "default", CloseRequest(request.room))
+        await self._require_manager().send_backend_request(caller.realm, CloseRequest(request.room))
         return schema.CloseRoomResponse(room=request.room)
 
     def _encode_arguments(self, arguments: dict[str, Any]) -> bytes:

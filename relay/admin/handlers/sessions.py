@@ -50,13 +50,15 @@ NAMES_MAX: Final = 100
 async def change_sessions(hub: Hub, sessions: Iterable[Session], change: Callable[[Session], None]) -> SessionsChanged:
     """Apply ``change`` to each session that has not ended, letting the reactor run in between."""
     changed = 0
+    realms: set[str] = set()
     for number, session in enumerate(sessions, 1):
         if not session.ended:
             change(session)
             changed += 1
+            realms.add(session.realm.name)
         if number % CHANGE_BATCH_SIZE == 0:
             await deferLater(hub.clock, 0)
-    return SessionsChanged(sessions=changed)
+    return SessionsChanged(sessions=changed, realms=tuple(sorted(realms)))
 
 
 class SessionOperations:
@@ -132,7 +134,7 @@ class SessionOperations:
         """Keep the clients from answering a refresh with a cookie, for which no authenticator would be asked."""
         if self._cookies is None:
             return
-        filters = {name for name in schema.Sessions.__struct_fields__ if getattr(request, name)}
+        filters = {name for name in schema.FILTERS if getattr(request, name)}
         if filters <= {"user"}:
             await self._cookies.forget((), caller.realm, request.user, everybody=not request.user)
         else:
@@ -141,7 +143,7 @@ class SessionOperations:
     # --- helpers -------------------------------------------------------------------------------------------------
 
     async def _select_sessions(self, request: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
-        if not request.everybody and not any(getattr(request, name) for name in schema.Sessions.__struct_fields__):
+        if not request.everybody and not any(getattr(request, name) for name in schema.FILTERS):
             raise errors.BadBody("select sessions with a filter, or set everybody")
         sessions = [session async for batch in self._find_sessions(request, caller) for session in batch]
         # An in-process client is part of the application. It has no credential, and would not reconnect.

@@ -31,7 +31,7 @@ class UserOperations:
         dispatcher.register(schema.SHOW_USER, self._show)
 
     async def _list(self, request: ListUsers, caller: Caller) -> UserPage:
-        realm = self._hub.realms.get(caller.realm or "default")
+        realm = self._hub.realms.get(caller.realm)
         users = {} if realm is None else realm.users
 
         def count_sessions(user: str) -> int:
@@ -60,7 +60,7 @@ class UserOperations:
         return UserPage(users=tuple(rows), next=next_cursor)
 
     async def _show(self, request: AskUser, caller: Caller) -> UserSeen:
-        realm = caller.realm or "default"
+        realm = caller.realm
         presence: UserPresence = await defer_outcome(partial(self._users.find, realm, request.user))
 
         inbox = self._queues.find(realm, inbox_of(request.user))

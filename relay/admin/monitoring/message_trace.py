@@ -147,7 +147,7 @@ class TraceSubscriber:
 
     def __init__(self, request: Follow, caller: Caller, hub: Hub) -> None:
         self._filter = request
-        self._realm = caller.realm or "default"
+        self._realm = caller.realm
         self._permissions = caller.name_permissions
         self._hub = hub
         self._waiting: Deferred[None] | None = None

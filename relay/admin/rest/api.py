@@ -7,6 +7,7 @@
     POST /api/v1/login               exchanges an API key for a temporary key that a browser can store
     POST /api/v1/logout              ends the login of a temporary key, with all that was derived from it
     POST /api/v1/ticket              issues a single-use key (``?ticket=``) for clients that cannot send headers
+    POST /api/v1/whoami              tells any caller its name, its permissions and its realm
     GET  /api/v1/openapi.json        the OpenAPI document
     GET  /api/v1/application/openapi.json    the document from ``application.openapi``, without the reply around it
 
@@ -17,7 +18,7 @@ the body is treated as JSON if it parses and as text otherwise, so that ``curl -
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Container, Coroutine
 from contextlib import aclosing
 from functools import cache, partial
 from typing import Any, Final
@@ -45,6 +46,7 @@ from relay.http.site import Route, ShortcutRoute
 from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
+from relay.wire.names import EVERY_REALM
 from relay.wire.size_limits import describe_fault
 from relay.wire.spelling import closest_name
 
@@ -89,9 +91,20 @@ async def _serve_openapi(request: Request) -> Response:
 
 
 class RestApi:
-    """Serves a node's admin operations over HTTP."""
+    """Serves a node's admin operations over HTTP.
 
-    def __init__(self, dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int) -> None:
+    Args:
+        listener_realms: Returns the realms of the listeners, to which the tokens that name none belong.
+    """
+
+    def __init__(
+        self,
+        dispatcher: AdminDispatcher,
+        keys: ApiKeyAuthenticator,
+        request_bytes_max: int,
+        listener_realms: Callable[[], Container[str]] = lambda: ("default",),
+    ) -> None:
+        self._listener_realms = listener_realms
         self._dispatcher = dispatcher
         self.keys = keys
         self._limits = RouteLimits(request_bytes_max, BODY_TIMEOUT_S, None)
@@ -113,6 +126,7 @@ class RestApi:
         routes.append(self._route("POST", "login", self._handle_login))
         routes.append(self._route("POST", "logout", self._handle_logout))
         routes.append(self._route("POST", "ticket", self._handle_ticket))
+        routes.append(self._route("POST", "whoami", self._handle_whoami))
         routes.append(self._route("", "*", self._handle_unknown))
         return routes
 
@@ -205,7 +219,14 @@ class RestApi:
         """Exchange the caller's API key for a temporary one."""
         result = self.keys.identify_caller(request)
         caller = result if isinstance(result, Caller) else await result
-        answer = {"key": self.keys.login(caller, request), "who": caller.name, "may": sorted(caller.permissions)}
+        answer = {"key": self.keys.login(caller, request), **_describe_caller(caller)}
+        return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
+
+    async def _handle_whoami(self, request: Request) -> Response:
+        """Describe the caller, so that a back end can tell whether its key and its tokens are for the same realm."""
+        result = self.keys.identify_caller(request)
+        caller = result if isinstance(result, Caller) else await result
+        answer = {**_describe_caller(caller), "is_listener_realm": caller.realm in self._listener_realms()}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
 
     async def _handle_logout(self, request: Request) -> Response:
@@ -243,6 +264,12 @@ class RestApi:
         closest = closest_name(name, OPERATIONS)
         hint = f"did you mean {PREFIX}{closest}?" if closest else f"see {PREFIX}openapi.json"
         raise HttpError(404, f"there is no such operation; {hint}")
+
+
+def _describe_caller(caller: Caller) -> dict[str, Any]:
+    """Return the caller's name, its permissions, and its realm as in ``api.keys``."""
+    realm = EVERY_REALM if caller.reach == "all" else caller.realm
+    return {"who": caller.name, "may": sorted(caller.permissions), "realm": realm}
 
 
 async def _to_events(replies: AsyncGenerator[Reply]) -> AsyncGenerator[ServerSentEvent]:

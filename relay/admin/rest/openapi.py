@@ -12,7 +12,7 @@ from relay.admin.schema.base import NAME_PATTERN, Operation
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.listeners import StartListener
 from relay.admin.schema.messages import Call, Content, Publish, Push, Step
-from relay.admin.schema.sessions import Sessions
+from relay.admin.schema.sessions import FILTERS
 from relay.config import Listener
 from relay.config.types import NAME_BYTES_MAX
 from relay.util.version import installed_version
@@ -41,7 +41,7 @@ def _min_level_schema(level: int) -> Schema:
 
 _TO_INBOX: Final = {**_requires("user"), "not": {"anyOf": [_requires("session"), _requires("device")]}}
 _EVERYBODY: Final[Schema] = {"required": ["everybody"], "properties": {"everybody": {"const": True}}}
-_SELECTS_SESSIONS: Final[Schema] = {"anyOf": [*(_requires(name) for name in Sessions.__struct_fields__), _EVERYBODY]}
+_SELECTS_SESSIONS: Final[Schema] = {"anyOf": [*(_requires(name) for name in FILTERS), _EVERYBODY]}
 _RECIPIENT_FIELDS: Final = ("user", "session", "device")
 _CONFLICTING_TARGETS: Final[Schema] = {
     "anyOf": [

@@ -1,7 +1,7 @@
 """Serves the API's most frequent request without the layers that the other operations need.
 
-A plain publication has a channel, a JSON body and perhaps ``idempotency_key`` and ``count``. Its response is the same
-as from ``RestApi``, which handles every other request, including all malformed ones.
+A plain publication has a channel, a JSON body and perhaps ``realm``, ``idempotency_key`` and ``count``. Its response is
+the same as from ``RestApi``, which handles every other request, including all malformed and misdirected ones.
 """
 
 from __future__ import annotations
@@ -48,7 +48,9 @@ class PlainPublishing:
         try:
             plain = _decode(data)
             body = _encode(plain.body)
-        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+            if plain.realm:
+                caller = caller.in_realm(plain.realm)
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError, errors.RelayError:
             return None
         fields: Fields | None = {kinds.IDEMPOTENCY_KEY: plain.idempotency_key} if plain.idempotency_key else None
         flags = 0 if plain.count else kinds.NO_COUNT
@@ -66,15 +68,16 @@ class PlainPublishing:
             receipt = self._dispatcher.publish(frame, with_trace_context(caller, request))
         except errors.RelayError as error:
             return problems.from_error(error)
+        realm = caller.realm or "default"
         if isinstance(receipt, dict):
-            return _encode_reply(receipt)
-        return receipt.addCallbacks(_encode_reply, _error_response)
+            return _encode_reply(receipt, realm)
+        return receipt.addCallbacks(_encode_reply, _error_response, callbackArgs=(realm,))
 
 
-def _encode_reply(reply: Fields) -> bytes:
-    if len(reply) == 1:  # Fast path: the channel has no history, and all nodes were reached.
+def _encode_reply(reply: Fields, realm: str) -> bytes:
+    if len(reply) == 1 and realm == "default":  # Fast path: the channel has no history, and all nodes were reached.
         return b'{"reached":%d}\n' % reply[kinds.REACHED]
-    return _encode(published_of(reply)) + b"\n"
+    return _encode(published_of(reply, realm)) + b"\n"
 
 
 def _error_response(failure: Failure) -> Response:

@@ -9,7 +9,7 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    FromNodes,
+    InRealmFromNodes,
     Operation,
     Pages,
     Reply,
@@ -61,7 +61,7 @@ class BridgeShown(Reply, frozen=True, kw_only=True):
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
-class BridgePage(FromNodes, frozen=True, kw_only=True):
+class BridgePage(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of sources and sinks."""
 
     bridges: Annotated[tuple[BridgeShown, ...], field(1, "in the order of their names", "rows")]

@@ -9,6 +9,7 @@ from msgspec import structs
 from relay.admin.schema.base import (
     PAGE_DEFAULT,
     TEXT_LETTERS_MAX,
+    InRealm,
     Operation,
     Reply,
     Request,
@@ -46,7 +47,7 @@ class FindJobs(OneQueue, frozen=True, kw_only=True):
     node: Annotated[str, _ASKED_NODE] = ""
 
 
-class JobPage(Reply, frozen=True, kw_only=True):
+class JobPage(InRealm, frozen=True, kw_only=True):
     """A page of jobs. One request examines at most 10,000, so a page can be empty although more follow."""
 
     jobs: Annotated[tuple[QueuedShown, ...], field(1, "in offset order")]
@@ -64,7 +65,7 @@ class OneJob(OneQueue, frozen=True, kw_only=True):
     node: Annotated[str, _ASKED_NODE] = ""
 
 
-class JobSeen(Reply, frozen=True, kw_only=True):
+class JobSeen(InRealm, frozen=True, kw_only=True):
     """A job or a dead letter."""
 
     job: Annotated[QueuedShown, field(1, "the job")]
@@ -103,7 +104,7 @@ class AskJobStatus(OneTrackedJob, frozen=True, kw_only=True):
     wait_s: Annotated[float, field(3, "how long to wait for that change", ge=0, le=WAIT_S_MAX)] = WAIT_S_MAX
 
 
-class JobStatusShown(Reply, frozen=True, kw_only=True):
+class JobStatusShown(InRealm, frozen=True, kw_only=True):
     """The status of a tracked job."""
 
     state: Annotated[JobState, field(1, "done, dead, cancelled and gone are final")]
@@ -120,7 +121,7 @@ class CancelTrackedJob(OneTrackedJob, frozen=True, kw_only=True):
     running: Annotated[bool, field(2, "cancel the job even if a consumer has it")] = True
 
 
-class JobCancelled(Reply, frozen=True, kw_only=True):
+class JobCancelled(InRealm, frozen=True, kw_only=True):
     """The result of a cancellation."""
 
     outcome: Annotated[
@@ -134,7 +135,7 @@ class JobCancelled(Reply, frozen=True, kw_only=True):
     deliveries: Annotated[int, field(2, "how often a cancelled job had been delivered and had failed")] = 0
 
 
-class JobAdvanced(Reply, frozen=True, kw_only=True):
+class JobAdvanced(InRealm, frozen=True, kw_only=True):
     """The result of a request to run a job now."""
 
     outcome: Annotated[
@@ -164,7 +165,7 @@ class WorkerShown(Reply, frozen=True, kw_only=True):
     plugin: Annotated[str, field(8, "its plugin, if it has one; a tenant sees `*` instead of the name")] = ""
 
 
-class WorkerPage(Reply, frozen=True, kw_only=True):
+class WorkerPage(InRealm, frozen=True, kw_only=True):
     """A page of a queue's consumers."""
 
     workers: Annotated[tuple[WorkerShown, ...], field(1, "in the order of their sessions")] = ()

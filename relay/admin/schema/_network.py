@@ -10,7 +10,7 @@ from relay.admin.schema.base import (
     NODE,
     NODE_FILTER_FIELD,
     PAGE_DEFAULT,
-    FromNodes,
+    InRealmFromNodes,
     Operation,
     Pages,
     Reply,
@@ -65,7 +65,7 @@ class ConversationShown(Reply, frozen=True, kw_only=True):
         return structs.replace(self, users=users, path=deciding.path, reason=deciding.reason, sides=tuple(sides))
 
 
-class ConversationsShown(FromNodes, frozen=True, kw_only=True):
+class ConversationsShown(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of conversations."""
 
     conversations: Annotated[tuple[ConversationShown, ...], field(1, "by ID", "rows")]
@@ -98,7 +98,7 @@ class AllocationShown(Reply, frozen=True, kw_only=True):
     node: Annotated[str, NODE] = ""
 
 
-class AllocationsShown(FromNodes, frozen=True, kw_only=True):
+class AllocationsShown(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of TURN allocations."""
 
     allocations: Annotated[tuple[AllocationShown, ...], field(1, "by address", "all")]

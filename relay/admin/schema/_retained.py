@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 from relay.admin.schema.base import (
     NODE_FIELD,
     PAGE_DEFAULT,
+    InRealm,
     Operation,
     Reply,
     Request,
@@ -47,7 +48,7 @@ class RetainedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     node: Annotated[str, field(90, "the node that read it; with a shared store, all nodes have the same")] = ""
 
 
-class RetainedPage(Reply, frozen=True, kw_only=True):
+class RetainedPage(InRealm, frozen=True, kw_only=True):
     """A page of last values. It can be short or empty although more follow."""
 
     values: Annotated[tuple[RetainedShown, ...], field(1, "in the order of their channels")]
@@ -61,7 +62,7 @@ class DeleteRetained(Request, frozen=True, kw_only=True):
     node: Annotated[str, NODE_FIELD] = ""
 
 
-class RetainedDeleted(Reply, frozen=True, kw_only=True):
+class RetainedDeleted(InRealm, frozen=True, kw_only=True):
     """Reports whether there was a last value."""
 
     deleted: Annotated[bool, field(1, "false: the channel had no last value")]

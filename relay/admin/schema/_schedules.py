@@ -8,7 +8,7 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    FromNodes,
+    InRealmFromNodes,
     Operation,
     Pages,
     Reply,
@@ -39,7 +39,7 @@ class ScheduleShown(Reply, frozen=True, kw_only=True):
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
-class SchedulePage(FromNodes, frozen=True, kw_only=True):
+class SchedulePage(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of schedules."""
 
     schedules: Annotated[tuple[ScheduleShown, ...], field(1, "in the order of their names", "rows")]

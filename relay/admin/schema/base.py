@@ -64,6 +64,15 @@ _BYTE: Final = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
 NETWORK: Final = rf"^({_BYTE}\.){{3}}{_BYTE}/(3[0-2]|[12]?[0-9])$"
 PATTERN_PATTERN: Final = r"^(?!(.*\.)?\*\*\.)[^\u0000-\u001f\u007f-\u009f]+$"
 NAME_PATTERN: Final = r"^(?!(.*\.)?\*\*?(\.|$))[^\u0000-\u001f\u007f-\u009f]+$"
+REALM_PATTERN: Final = r"^[^\u0000-\u001f\u007f-\u009f]*$"
+
+NOUNS_ACROSS_REALMS: Final = frozenset(
+    ("application", "bridge", "cluster", "direct", "drain", "listener", "logger", "node", "problem", "proxy")
+) | frozenset(("session", "turn", "webhook"))
+NAMES_ACROSS_REALMS: Final = frozenset(
+    ("kv.elections", "kv.groups", "kv.leases", "kv.list", "kv.show", "realm.list", "token.check", "token.revoke")
+) | frozenset(("tunnel.close", "tunnel.list"))
+"""The operations that can act in all realms at once, by their first word and by their whole name."""
 
 
 def field(number: int, description: str, merged: Merged = "first", **bounds: Any) -> Meta:
@@ -105,8 +114,15 @@ def bytes_field(number: int, description: str) -> Meta:
     return Meta(description=description, extra={"number": number}, extra_json_schema={"pattern": BASE64_PATTERN})
 
 
+def realm_field(number: int) -> Meta:
+    """Annotate the field in which a request names its realm."""
+    return field(number, "the realm, or `*` for all", pattern=REALM_PATTERN, max_length=NAME_BYTES_MAX)
+
+
 class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Base class of requests. A caller acts in its own realm, so most have no realm field."""
+    """Base class of requests. The dispatcher moves ``realm`` into the ``Caller``, so a handler finds it empty."""
+
+    realm: Annotated[str, realm_field(93)] = ""
 
     def redacted(self) -> Request:
         """Return the request with any sensitive content removed, for logging."""
@@ -146,6 +162,7 @@ NODE_OR_ALL_FIELD: Final = field(
 NODE: Final = field(90, "the node it is on, by its number in `cluster.show`; empty on a standalone node")
 NODES: Final = field(90, "the nodes it is on, by their numbers in `cluster.show`; empty on a standalone node", "all")
 """Annotations for the ``node`` and ``nodes`` fields of a row."""
+REALM_OF_REPLY: Final = field(93, "the realm in which the request has acted, or `*` for all")
 
 NO_LINK: Final = "this node has no link to it"
 """The reason for which a node is missing if it could not be asked."""
@@ -168,6 +185,18 @@ class FromNodes(Reply, frozen=True, kw_only=True):
 
     answered: Annotated[int, field(91, "number of nodes that answered", "sum")] = 1
     missing: Annotated[tuple[Missing, ...], field(92, "nodes that did not answer; their data is missing", "all")] = ()
+
+
+class InRealm(Reply, frozen=True, kw_only=True):
+    """Base class of replies that name their realm. The dispatcher fills it in."""
+
+    realm: Annotated[str, REALM_OF_REPLY] = "default"
+
+
+class InRealmFromNodes(FromNodes, frozen=True, kw_only=True):
+    """Like ``InRealm``, for replies that are merged from all nodes."""
+
+    realm: Annotated[str, REALM_OF_REPLY] = "default"
 
 
 class Failed(Reply, frozen=True, kw_only=True, omit_defaults=True):
@@ -212,6 +241,16 @@ class Operation[RequestT: Request, ReplyT: Reply]:
     pages: Pages | None = None
     only_reads: bool = False
     has_secret_errors: bool = False
+    spans_realms: bool = attrs.field(init=False)
+
+    @spans_realms.default
+    def _spans_realms(self) -> bool:
+        return self.name in NAMES_ACROSS_REALMS or self.name.partition(".")[0] in NOUNS_ACROSS_REALMS
+
+    @property
+    def names_realm(self) -> bool:
+        """True if the reply says in which realm the operation has acted."""
+        return issubclass(self.reply, InRealm | InRealmFromNodes)
 
     @property
     def is_read_only(self) -> bool:

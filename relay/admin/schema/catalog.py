@@ -20,6 +20,7 @@ attribute              meaning
 ``only_reads``         the operation is read-only although it needs a higher role, because it shows secrets
 ``has_secret_errors``  its errors can quote stored data or the masked part of its request, so the log shows only
                        their kind
+``spans_realms``       the operation can act in all realms at once, or is about the node
 =====================  ===============================================================================================
 
 Every field has a Protocol Buffers number, which must never change or be reused.

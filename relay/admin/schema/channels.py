@@ -13,7 +13,8 @@ from relay.admin.schema.base import (
     PAGE_DEFAULT,
     PAGE_MAX,
     SAMPLES_MAX,
-    FromNodes,
+    InRealm,
+    InRealmFromNodes,
     Label,
     Operation,
     Pages,
@@ -64,7 +65,7 @@ class ChannelShown(Reply, frozen=True, kw_only=True):
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
-class ChannelPage(FromNodes, frozen=True, kw_only=True):
+class ChannelPage(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of channels."""
 
     channels: Annotated[tuple[ChannelShown, ...], field(1, "in the requested order", "rows")]
@@ -77,7 +78,7 @@ class AskChannel(Request, frozen=True, kw_only=True):
     channel: Annotated[str, pattern(1, "the channel, or a subscribed pattern", required=True)]
 
 
-class ChannelSeen(FromNodes, frozen=True, kw_only=True):
+class ChannelSeen(InRealmFromNodes, frozen=True, kw_only=True):
     """The details of a channel."""
 
     members: Annotated[int, field(1, "subscribed sessions", "sum")]
@@ -105,7 +106,7 @@ class MemberShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     unverified: Annotated[bool, field(7, "whether the client chose `info`, which hides it from Centrifuge")] = False
 
 
-class MembersShown(Reply, frozen=True, kw_only=True):
+class MembersShown(InRealm, frozen=True, kw_only=True):
     """A channel's presence list."""
 
     count: Annotated[int, field(1, "number of members")]
@@ -161,7 +162,7 @@ class EventShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     skipped: Annotated[int, field(12, "publications dropped before this one, because the caller read too slowly")] = 0
 
 
-class HistoryPage(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class HistoryPage(InRealm, frozen=True, kw_only=True, omit_defaults=True):
     """A page of publications, and the range of offsets in the history."""
 
     messages: Annotated[tuple[MessageShown, ...], field(1, "the oldest first, unless backwards")]
@@ -178,7 +179,7 @@ class PurgeHistory(Request, frozen=True, kw_only=True):
     channel: Annotated[str, name(1, "the channel", required=True)]
 
 
-class HistoryPurged(Reply, frozen=True, kw_only=True):
+class HistoryPurged(InRealm, frozen=True, kw_only=True):
     """Confirms that the history was deleted. The channel starts a new history with a new epoch."""
 
 
@@ -216,13 +217,13 @@ class Remove(Member, frozen=True, kw_only=True):
     ] = 0
 
 
-class Removed(FromNodes, frozen=True, kw_only=True):
+class Removed(InRealmFromNodes, frozen=True, kw_only=True):
     """The number of sessions that were unsubscribed."""
 
     sessions: Annotated[int, field(1, "sessions that were subscribed", "sum")]
 
 
-class MembershipChanged(Reply, frozen=True, kw_only=True):
+class MembershipChanged(InRealm, frozen=True, kw_only=True):
     """Reports whether the subscription changed."""
 
     changed: Annotated[bool, field(1, "false: there was nothing to change")]

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from relay.admin.schema.base import (
     PAGE_DEFAULT,
+    InRealm,
     Operation,
     Reply,
     Request,
@@ -19,6 +20,7 @@ from relay.admin.schema.base import (
     bytes_field,
     field,
     limit_field,
+    realm_field,
 )
 from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
 
@@ -35,7 +37,7 @@ _AFTER: Final = after_field(3, max_length=KEY_LETTERS_MAX)
 _LIMIT: Final = limit_field(4)
 _NEXT: Final = field(2, "`after` for the next page; empty: this is the last one")
 _STALE: Final = field(20, "the node cannot reach the store's leader, so this may be out of date")
-_REALM: Final = field(1, "the realm; empty: the caller's own, or `default`", max_length=255)
+_REALM: Final = realm_field(1)
 _NAME: Final = field(2, "the document's name", min_length=1, max_length=255)
 
 
@@ -199,7 +201,7 @@ class DocumentListed(Reply, frozen=True, kw_only=True):
     version: Annotated[int, field(3, "how often it has been written")]
 
 
-class DocumentPage(Reply, frozen=True, kw_only=True):
+class DocumentPage(InRealm, frozen=True, kw_only=True):
     """A page of one realm's application configuration."""
 
     documents: Annotated[tuple[DocumentListed, ...], field(1, "by name")]
@@ -220,7 +222,7 @@ class ShowDocument(Request, frozen=True, kw_only=True):
         return ("call", "$config.get"), ("subscribe", f"config.{self.name}")
 
 
-class DocumentShown(Reply, frozen=True, kw_only=True):
+class DocumentShown(InRealm, frozen=True, kw_only=True):
     """A document of application configuration."""
 
     name: Annotated[str, field(1, "its name")]
@@ -249,7 +251,7 @@ class SaveDocument(Request, frozen=True, kw_only=True):
         return structs.replace(self, name="…", text="…")
 
 
-class DocumentSaved(Reply, frozen=True, kw_only=True):
+class DocumentSaved(InRealm, frozen=True, kw_only=True):
     """Confirms that a document was stored."""
 
     revision: Annotated[int, field(1, "its new revision")]

@@ -10,6 +10,7 @@ from relay.admin.schema.base import (
     TEXT_LETTERS_MAX,
     Codec,
     Failed,
+    InRealm,
     Label,
     Operation,
     Reply,
@@ -17,6 +18,7 @@ from relay.admin.schema.base import (
     bytes_field,
     field,
     name,
+    realm_field,
 )
 from relay.config.types import WHOLE_MAX
 from relay.wire._masked_repr import masked_repr
@@ -69,9 +71,10 @@ class PlainPublish(Struct, forbid_unknown_fields=True):
     body: Any
     idempotency_key: str = ""
     count: bool = True
+    realm: Annotated[str, realm_field(93)] = ""
 
 
-class Published(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class Published(InRealm, frozen=True, kw_only=True, omit_defaults=True):
     """The result of a publish."""
 
     reached: Annotated[int, field(1, "number of sessions that it was sent to, which is no receipt")]
@@ -148,7 +151,7 @@ class EnqueueRequest(Content, frozen=True, kw_only=True):
         return masked_repr(self, "cancel_key", "handle_secret")
 
 
-class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class Pushed(InRealm, frozen=True, kw_only=True, omit_defaults=True):
     """The result of a push."""
 
     addressed: Annotated[int, field(1, "number of sessions that it was addressed to; absent: none")] = 0
@@ -172,7 +175,7 @@ class Call(Content, frozen=True, kw_only=True):
     ] = 0
 
 
-class Called(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class Called(InRealm, frozen=True, kw_only=True, omit_defaults=True):
     """The result of a call, in one of `body`, `text` and `data`."""
 
     body: Annotated[Any, field(1, "a JSON value")] = UNSET
@@ -195,7 +198,7 @@ class Missed(Reply, frozen=True, kw_only=True):
     error: Annotated[Failed, field(2, "the error")]
 
 
-class Broadcasted(Reply, frozen=True, kw_only=True):
+class Broadcasted(InRealm, frozen=True, kw_only=True):
     """The result of a broadcast."""
 
     reached: Annotated[int, field(1, "total number of sessions that it was sent to, over all channels")]
@@ -203,7 +206,7 @@ class Broadcasted(Reply, frozen=True, kw_only=True):
     unsure: Annotated[int, field(3, "number of channels for which some node's sessions are not counted")] = 0
 
 
-class Step(Request, frozen=True, kw_only=True):
+class Step(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """One request in a batch. Set exactly one field."""
 
     publish: Annotated[Publish | UnsetType, field(1, "a `publish` request")] = UNSET
@@ -217,7 +220,7 @@ class Step(Request, frozen=True, kw_only=True):
 
 
 class Batch(Request, frozen=True, kw_only=True):
-    """Several requests, which are started in order."""
+    """Several requests, which are started in order. One that names no realm is in that of the batch."""
 
     steps: Annotated[tuple[Step, ...], field(1, "the requests", max_length=MANY_MAX)]
 
@@ -235,7 +238,7 @@ class Stepped(Reply, frozen=True, kw_only=True, omit_defaults=True):
     error: Annotated[Failed | UnsetType, field(4, "the error, if the step failed")] = UNSET
 
 
-class Batched(Reply, frozen=True, kw_only=True):
+class Batched(InRealm, frozen=True, kw_only=True):
     """The results of a batch."""
 
     replies: Annotated[tuple[Stepped, ...], field(1, "one result for each request, in the same order")]

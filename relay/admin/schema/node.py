@@ -14,6 +14,7 @@ from relay.admin.schema.base import (
     PAGE_DEFAULT,
     PAGE_MAX,
     FromNodes,
+    InRealmFromNodes,
     Operation,
     Pages,
     Permission,
@@ -142,7 +143,7 @@ class RefusalShown(Reply, frozen=True, kw_only=True):
     node: Annotated[str, NODE] = ""
 
 
-class RefusalsShown(FromNodes, frozen=True, kw_only=True):
+class RefusalsShown(InRealmFromNodes, frozen=True, kw_only=True):
     """Recent rejections. Identical ones share a row."""
 
     refusals: Annotated[tuple[RefusalShown, ...], field(1, "the newest first", "all")]

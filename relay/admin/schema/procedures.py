@@ -9,7 +9,7 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    FromNodes,
+    InRealmFromNodes,
     Operation,
     Pages,
     Reply,
@@ -47,7 +47,7 @@ class ProcedureShown(Reply, frozen=True, kw_only=True):
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
-class ProcedurePage(FromNodes, frozen=True, kw_only=True):
+class ProcedurePage(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of procedures."""
 
     procedures: Annotated[tuple[ProcedureShown, ...], field(1, "in the requested order", "rows")]
@@ -82,7 +82,7 @@ class CallShown(Reply, frozen=True, kw_only=True):
     provider: Annotated[str, field(4, "the session that is handling the call")]
 
 
-class ProcedureSeen(FromNodes, frozen=True, kw_only=True):
+class ProcedureSeen(InRealmFromNodes, frozen=True, kw_only=True):
     """A procedure's providers and pending calls."""
 
     policy: Annotated[str, field(1, "load-balancing policy; empty: there is no provider")]

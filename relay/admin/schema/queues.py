@@ -11,7 +11,8 @@ from relay.admin.schema.base import (
     NODES,
     PAGE_DEFAULT,
     SAMPLES_MAX,
-    FromNodes,
+    InRealm,
+    InRealmFromNodes,
     Operation,
     Pages,
     Reply,
@@ -80,7 +81,7 @@ class QueueShown(Reply, frozen=True, kw_only=True):
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
-class QueuePage(FromNodes, frozen=True, kw_only=True):
+class QueuePage(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of queues."""
 
     queues: Annotated[tuple[QueueShown, ...], field(1, "in the requested order", "rows")]
@@ -126,7 +127,7 @@ class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     progress: Annotated[Any, field(19, "the JSON value that the consumer of a tracked job has reported")] = UNSET
 
 
-class Peeked(Reply, frozen=True, kw_only=True):
+class Peeked(InRealm, frozen=True, kw_only=True):
     """A page of a queue's jobs."""
 
     messages: Annotated[tuple[QueuedShown, ...], field(1, "in offset order")]
@@ -139,13 +140,13 @@ class DeadOnes(OneQueue, frozen=True, kw_only=True):
     offsets: Annotated[tuple[Number, ...], field(2, "offsets of the jobs; empty: all", max_length=OFFSETS_MAX)] = ()
 
 
-class MessagesChanged(Reply, frozen=True, kw_only=True):
+class MessagesChanged(InRealm, frozen=True, kw_only=True):
     """The number of jobs affected."""
 
     messages: Annotated[int, field(1, "number of jobs")]
 
 
-class Paused(Reply, frozen=True, kw_only=True):
+class Paused(InRealm, frozen=True, kw_only=True):
     """The queue's new pause state."""
 
     paused: Annotated[bool, field(1, "true: the queue is paused")]

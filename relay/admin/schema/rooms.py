@@ -10,7 +10,8 @@ from relay.admin.schema.base import (
     NODE,
     NODE_FILTER_FIELD,
     PAGE_DEFAULT,
-    FromNodes,
+    InRealm,
+    InRealmFromNodes,
     Operation,
     Pages,
     Reply,
@@ -36,7 +37,7 @@ class CreateRoomRequest(Request, frozen=True, kw_only=True):
         return structs.replace(self, properties={})
 
 
-class CreateRoomResponse(Reply, frozen=True, kw_only=True):
+class CreateRoomResponse(InRealm, frozen=True, kw_only=True):
     """What players need to join a new room."""
 
     room: Annotated[str, field(1, "name of the room")]
@@ -70,7 +71,7 @@ class RoomSummary(Reply, frozen=True, kw_only=True):
     node: Annotated[str, NODE] = ""
 
 
-class ListRoomsResponse(FromNodes, frozen=True, kw_only=True):
+class ListRoomsResponse(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of rooms."""
 
     rooms: Annotated[tuple[RoomSummary, ...], field(1, "in the requested order", "all")]
@@ -83,7 +84,7 @@ class ReloadRoomRequest(Request, frozen=True, kw_only=True):
     room: Annotated[str, name(1, "name of the room", required=True)]
 
 
-class ReloadRoomResponse(FromNodes, frozen=True, kw_only=True):
+class ReloadRoomResponse(InRealmFromNodes, frozen=True, kw_only=True):
     """The result of saving and restoring a room."""
 
     problems: Annotated[tuple[str, ...], field(1, "what was lost or changed, or why the room cannot migrate", "all")]
@@ -101,7 +102,7 @@ class CallRoomRequest(Request, frozen=True, kw_only=True):
         return structs.replace(self, arguments={})
 
 
-class CallRoomResponse(Reply, frozen=True, kw_only=True):
+class CallRoomResponse(InRealm, frozen=True, kw_only=True):
     """The result of a room's method."""
 
     result: Annotated[Any, field(1, "the JSON value that the method returned")]
@@ -113,7 +114,7 @@ class CloseRoomRequest(Request, frozen=True, kw_only=True):
     room: Annotated[str, name(1, "name of the room", required=True)]
 
 
-class CloseRoomResponse(Reply, frozen=True, kw_only=True):
+class CloseRoomResponse(InRealm, frozen=True, kw_only=True):
     """Confirms that a room has closed. Its `closed` method may still be running."""
 
     room: Annotated[str, field(1, "name of the room")]

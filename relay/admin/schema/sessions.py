@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, Self
 
 from msgspec import Meta, structs
 
@@ -13,13 +13,15 @@ from relay.admin.schema.base import (
     PAGE_DEFAULT,
     SESSION_CURSOR_PATTERN,
     TEXT_LETTERS_MAX,
-    FromNodes,
+    InRealm,
+    InRealmFromNodes,
     Operation,
     Pages,
     Reply,
     Request,
     field,
     limit_field,
+    realm_field,
 )
 from relay.config.types import SECONDS_MAX, WHOLE_MAX
 from relay.util.redaction import redact
@@ -50,6 +52,10 @@ class Sessions(Request, frozen=True, kw_only=True):
     listener: Annotated[str, field(7, "sessions on this listener")] = ""
     dialect: Annotated[str, field(8, "sessions that use this protocol, such as relay or mqtt")] = ""
     client: Annotated[str, field(9, "sessions whose client name starts with this, such as `relay-js/1`")] = ""
+
+
+FILTERS: Final = tuple(name for name in Sessions.__struct_fields__ if name != "realm")
+"""The fields that select sessions. Naming a realm must not be enough to end all of its sessions."""
 
 
 class ListSessions(Sessions, frozen=True, kw_only=True):
@@ -110,7 +116,7 @@ class SessionShown(Reply, frozen=True, kw_only=True):
     node: Annotated[str, NODE] = ""
 
 
-class SessionPage(FromNodes, frozen=True, kw_only=True):
+class SessionPage(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of sessions."""
 
     sessions: Annotated[tuple[SessionShown, ...], field(1, "the newest first", "all")]
@@ -123,7 +129,7 @@ class AskSession(Request, frozen=True, kw_only=True):
     session: Annotated[str, field(1, "the session id")]
 
 
-class SessionSeen(Reply, frozen=True, kw_only=True):
+class SessionSeen(InRealm, frozen=True, kw_only=True):
     """A session's subscriptions, procedures and message counts."""
 
     session: Annotated[SessionShown, field(1, "the session, as in `session.list`")]
@@ -159,11 +165,16 @@ class RefreshSessions(Sessions, frozen=True, kw_only=True):
     within_s: Annotated[float, field(21, "time limit in seconds", ge=0, le=SECONDS_MAX)] = 60.0
 
 
-class SessionsChanged(FromNodes, frozen=True, kw_only=True):
+class SessionsChanged(InRealmFromNodes, frozen=True, kw_only=True):
     """The number of sessions affected."""
 
     sessions: Annotated[int, field(1, "number of sessions", "sum")]
-    realm: Annotated[str, field(2, "only for `token.revoke`: the realm that it acted on, or `*` for all realms")] = ""
+    realm: Annotated[str, field(2, "the realm in which the request has acted, or `*` for all")] = ""
+    realms: Annotated[tuple[str, ...], field(3, "the realms of those sessions", "all")] = ()
+
+    def finalized(self) -> Self:
+        """List each realm once."""
+        return structs.replace(self, realms=tuple(sorted(set(self.realms))))
 
 
 def session_counter(session: str) -> tuple[int, str]:
@@ -242,9 +253,7 @@ class RevokeToken(Request, frozen=True, kw_only=True):
             le=WHOLE_MAX,
         ),
     ] = 0
-    realm: Annotated[
-        str, field(5, "only in this realm; empty: in every realm that the caller may use", max_length=TEXT_LETTERS_MAX)
-    ] = ""
+    realm: Annotated[str, realm_field(5)] = ""
     everybody: Annotated[bool, field(6, "all tokens issued so far, as after a restore of Redis")] = False
     delay_us: Annotated[
         int, field(7, "with `issuer_time_us`: how long the request has waited since, in µs", ge=0, le=WHOLE_MAX)

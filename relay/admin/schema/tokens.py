@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from msgspec import structs
 
-from relay.admin.schema.base import PATTERN_PATTERN, Operation, Reply, Request, field, name
+from relay.admin.schema.base import PATTERN_PATTERN, InRealm, Operation, Reply, Request, field, name
 from relay.config._permission_lists import LIST_NAMES
 from relay.config.types import NAME_BYTES_MAX, SECONDS_MAX
 from relay.wire._masked_repr import masked_repr
@@ -36,7 +36,7 @@ class IssueToken(Request, frozen=True, kw_only=True):
         return any(pattern.startswith(("$admin.", "$backup.", "$keys.", "$raft.")) for pattern in calls)
 
 
-class TokenIssued(Reply, frozen=True, kw_only=True):
+class TokenIssued(InRealm, frozen=True, kw_only=True):
     """A new token."""
 
     token: Annotated[str, field(1, "the token for the client to send")]

@@ -8,7 +8,8 @@ from relay.admin.schema.base import (
     NODE,
     NODE_FIELD,
     NODE_FILTER_FIELD,
-    FromNodes,
+    InRealm,
+    InRealmFromNodes,
     Operation,
     Reply,
     Request,
@@ -43,7 +44,7 @@ class TunnelShown(Reply, frozen=True, kw_only=True):
     node: Annotated[str, NODE] = ""
 
 
-class TunnelsShown(FromNodes, frozen=True, kw_only=True):
+class TunnelsShown(InRealmFromNodes, frozen=True, kw_only=True):
     """The open tunnels."""
 
     tunnels: Annotated[tuple[TunnelShown, ...], field(1, "by name", "all")]
@@ -61,7 +62,7 @@ class OpenTunnel(Request, frozen=True, kw_only=True):
     node: Annotated[str, NODE_FIELD] = ""
 
 
-class TunnelOpened(Reply, frozen=True, kw_only=True):
+class TunnelOpened(InRealm, frozen=True, kw_only=True):
     """The address of a newly opened tunnel."""
 
     url: Annotated[str, field(1, "public URL")]
@@ -74,7 +75,7 @@ class CloseTunnel(Request, frozen=True, kw_only=True):
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
-class TunnelClosed(FromNodes, frozen=True, kw_only=True):
+class TunnelClosed(InRealmFromNodes, frozen=True, kw_only=True):
     """The result of closing a tunnel."""
 
     clients: Annotated[int, field(1, "number of clients that served it", "sum")]

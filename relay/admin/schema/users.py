@@ -10,7 +10,7 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    FromNodes,
+    InRealmFromNodes,
     Operation,
     Pages,
     Reply,
@@ -42,7 +42,7 @@ class UserShown(Reply, frozen=True, kw_only=True):
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
-class UserPage(FromNodes, frozen=True, kw_only=True):
+class UserPage(InRealmFromNodes, frozen=True, kw_only=True):
     """A page of users."""
 
     users: Annotated[tuple[UserShown, ...], field(1, "in the requested order", "rows")]
@@ -62,7 +62,7 @@ class MembershipShown(Reply, frozen=True, kw_only=True):
     role: Annotated[str, field(2, "the role shown in presence")] = ""
 
 
-class UserSeen(FromNodes, frozen=True, kw_only=True):
+class UserSeen(InRealmFromNodes, frozen=True, kw_only=True):
     """A user's presence, server-side subscriptions and inbox."""
 
     online: Annotated[bool, field(1, "true: the user has a session, or had one a moment ago")]

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from relay.admin.schema.base import NODE_FILTER_FIELD, NODES, FromNodes, Operation, Reply, Request, field, name
+from relay.admin.schema.base import (
+    NODE_FILTER_FIELD,
+    NODES,
+    InRealmFromNodes,
+    Operation,
+    Reply,
+    Request,
+    field,
+    name,
+)
 
 
 class ListWebhooks(Request, frozen=True, kw_only=True):
@@ -35,7 +44,7 @@ class WebhookShown(Reply, frozen=True, kw_only=True):
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
-class WebhooksShown(FromNodes, frozen=True, kw_only=True):
+class WebhooksShown(InRealmFromNodes, frozen=True, kw_only=True):
     """The configured webhooks."""
 
     webhooks: Annotated[tuple[WebhookShown, ...], field(1, "in the order of the configuration", "rows")]
@@ -47,7 +56,7 @@ class OneWebhook(Request, frozen=True, kw_only=True):
     webhook: Annotated[str, name(1, "name of the webhook", required=True)]
 
 
-class WebhookAsked(FromNodes, frozen=True, kw_only=True):
+class WebhookAsked(InRealmFromNodes, frozen=True, kw_only=True):
     """The number of events being retried."""
 
     waiting: Annotated[int, field(1, "waiting events", "sum")]

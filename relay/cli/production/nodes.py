@@ -45,7 +45,7 @@ class Operator(NamedTuple):
 def find_operator(project: Project) -> Operator:
     """Return the most powerful API key, and its listener. Call this after ``configure_nodes``."""
     config = project.validate()
-    key = min(config.api.keys, key=lambda each: (each.role != "admin", bool(each.realm)))
+    key = min(config.api.keys, key=lambda each: (each.role != "admin", each.realm not in ("", "*")))
     listeners = [each for each in config.listeners if each.label in key.session_listeners and _is_local(each)]
     endpoints = [parse_endpoint(each.address) for each in listeners if "relay" in each.protocols]
     ports = [endpoint.options["port"] for endpoint in endpoints if endpoint.kind == "tcp"]
@@ -169,7 +169,7 @@ def _add_missing_keys(project: Project, command_listener: str) -> None:
     existing = project.validate().api.keys
     keys = project.settings.setdefault("api", {}).setdefault("keys", [])
     backend = {"name": "backend", "role": "publish", "may_log_out": True}
-    operator = {"name": "operator", "role": "admin", "realm": "", "session_listeners": [command_listener]}
+    operator = {"name": "operator", "role": "admin", "realm": "*", "session_listeners": [command_listener]}
     for key in (backend, operator):
         if not any(each.role == key["role"] or each.name == key["name"] for each in existing):
             keys.append({**key, "hash": hash_of(new_api_key())})

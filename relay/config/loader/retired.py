@@ -27,7 +27,7 @@ class Retired(NamedTuple):
     step: str
 
 
-_CONFINED: Final = Retired(True, 'a key acts only in its realm; give an operator\'s key `realm: ""`')
+_CONFINED: Final = Retired(True, 'a key acts only in its realm; give an operator\'s key `realm: "*"`')
 _PROXY_FIELDS: Final = Retired(True, "every field of a proxy's result applies; stop sending those that you do not want")
 _FILTERED: Final = Retired(True, "a result has only the fields that its annotation declares; declare all that you send")
 

@@ -61,6 +61,7 @@ from relay.util.log_throttle import LogThrottle
 from relay.util.reactor_interface import IReactor
 from relay.wire._http_hooks import HookFormat
 from relay.wire.handshake import Hello
+from relay.wire.names import check_realm
 from relay.wire.spelling import closest_name
 
 KINDS: Final = ("key", "static", "jwt", "http", PROCEDURE, ANONYMOUS)
@@ -442,6 +443,7 @@ class AuthenticatorChain:
         Raises ``Unauthenticated`` if the identity has been revoked, or if the hello asks for a different realm.
         """
         granted_realm = identity.realm or attempt.realm
+        check_realm(granted_realm)
         authenticator = self._chain[index]
         may_redirect = isinstance(authenticator, ProcedureAuthenticator) and authenticator.may_redirect
         if attempt.hello.realm not in ("", granted_realm) and not may_redirect:

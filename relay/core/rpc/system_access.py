@@ -56,7 +56,7 @@ class SystemProcedureGuard:
             namespace = name.rpartition(".")[0] + "." if self._prefix == KEY_GROUPS_PREFIX else self._prefix
             message = f"call of {name}: the permission `call` must name it, for example as {namespace}**"
             if session.identity.source_kind == "api-session" and name.startswith(("$backup.", "$keys.", "$raft.")):
-                message += '; an API key has it with role: admin and realm: "" (api.keys)'
+                message += '; an API key has it with role: admin and realm: "*" (api.keys)'
             raise Denied(message)
         if self._covers_all_realms and session.identity.realm != REALM:
             raise Denied(f"call of {name}: it covers all realms, so the caller must belong to the realm {REALM}")

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from relay.config import Config
+from relay.wire.names import EVERY_REALM
 
 REVOKING_ROLES: Final = ("operate", "admin")
 ANY_USER_PATTERNS: Final = frozenset(("*", "**"))
@@ -36,14 +37,14 @@ def _realm_warnings(config: Config) -> Iterator[str]:
     api = config.api
     covered = {key.realm for key in api.keys if key.may_log_out or key.role in REVOKING_ROLES}
     covered |= {certificate.realm for certificate in api.certificates if certificate.role in REVOKING_ROLES}
-    if not covered or "" in covered:
+    if not covered or not covered.isdisjoint(("", EVERY_REALM)):
         return  # Without such a key, a logout is refused, which nobody can mistake for a success.
 
     uncovered = sorted(_realms_with_logins(config) - covered)
     if uncovered:
         yield (
             f"api.keys: no key can log out the users of the realm {', '.join(uncovered)}, who stay logged in although "
-            'the request succeeds; add a key for that realm, or give one `realm: ""`'
+            'the request succeeds; add a key for that realm, or give one `realm: "*"`'
         )
 
 

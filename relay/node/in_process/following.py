@@ -49,7 +49,7 @@ class ChannelFollower:
         return self._stream(request.channel, caller)
 
     async def _stream(self, channel: str, caller: Caller) -> AsyncGenerator[EventShown]:
-        realm = caller.realm or "default"
+        realm = caller.realm
         if self._stream_realms.count(realm) >= STREAMS_PER_REALM_MAX:
             raise LimitExceeded(f"{STREAMS_PER_REALM_MAX} operators are following channels in this realm; stop one")
 

@@ -101,7 +101,7 @@ class TunnelService(NodeService):
     async def _open(self, request: schema.OpenTunnel, caller: Caller) -> schema.TunnelOpened:
         if self.runtime is None:
             raise errors.NotFound(DISABLED_MESSAGE)
-        return schema.TunnelOpened(url=await self.runtime.request_tunnel(request, caller.realm or "default"))
+        return schema.TunnelOpened(url=await self.runtime.request_tunnel(request, caller.realm))
 
     def _close(self, request: schema.CloseTunnel, caller: Caller) -> schema.TunnelClosed:
         endpoint = None if self.runtime is None else self.runtime.registry.endpoints.get(request.tunnel)

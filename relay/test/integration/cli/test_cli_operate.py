@@ -134,7 +134,7 @@ class CreateTests(SynchronousTestCase):
 class ThiefTests(NodeCase):
     def test_revocation_names_its_realm(self):
         login = ["--url", self.node.tcp, "--user", "ops", "--password", "secret"]
-        result = CliRunner().invoke(cli, ["token", "revoke", "t1", "--of-realm", "default", *login])
+        result = CliRunner().invoke(cli, ["token", "revoke", "t1", "--realm", "default", *login])
         self.assertIn("revoked only in realm default", result.stderr)
 
     def test_refresh_that_finds_nobody_mentions_realms(self):

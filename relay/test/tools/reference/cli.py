@@ -28,8 +28,8 @@ OPERATION_COMMANDS: Final = """\
 Most commands that manage a node run an [API operation](http-api.md), usually of the same name, and link to it.
 They take the [connection options](#connection-options), and an option for each request field: `over_s` becomes
 `--over-s`. Because the connection uses `--user`, `--device` and `--token`, those fields become `--of-user`,
-`--of-device`, `--of-token` and so on. `--of-realm` chooses the realm to act on,
-whereas `--realm` is the connection's own.
+`--of-device`, `--of-token` and so on. `--realm` chooses the
+[realm](authentication.md#the-realm-of-a-request) to act in, or all with `'*'`.
 
 Commands that show `[--yes]` ask for confirmation on a terminal, unless you pass `--yes` or `-y`, or set `RELAY_YES`.
 """

@@ -16,7 +16,7 @@ from msgspec import inspect
 
 from relay.admin.rest.openapi import EXAMPLES
 from relay.admin.schema import drain, messages, sessions, users
-from relay.admin.schema.base import FromNodes, Operation, Request
+from relay.admin.schema.base import FromNodes, InRealm, InRealmFromNodes, Operation, Request
 from relay.admin.schema.catalog import OPERATIONS
 from relay.config.loader.schema import description, strip_metadata
 from relay.test.tools.reference.markdown import anchor, docstring, fenced, join, join_phrases, table
@@ -31,7 +31,11 @@ To run an operation, post its request fields as a JSON object:
 
     API=http://localhost:8080/api/v1
     AUTH="Authorization: Bearer $RELAY_API_KEY"
-    curl -H "$AUTH" $API/channel.show -d '{"channel": "room.1"}'
+    curl -H "$AUTH" $API/channel.show -d '{"realm": "default", "channel": "room.1"}'
+
+Every request can name its [`realm`](authentication.md#the-realm-of-a-request), and the response names the one in
+which it has acted, or `*` for all. Streams, and responses about the node, name none. Responses that omit their empty
+fields, such as that to `publish`, also omit the realm `default`.
 
 Operations with the role `read` also accept `GET`. An operation is safe to retry unless its description says otherwise.
 Fields named `at_ms` or `…_at_ms` are Unix times in milliseconds.
@@ -132,7 +136,7 @@ def _summarize(operation: Operation[Any, Any]) -> str:
 
 def _format_examples(operation: Operation[Any, Any]) -> Iterator[str]:
     if operation.name in REQUESTS:
-        body = _encode_example(REQUESTS[operation.name], operation.request)
+        body = _encode_example({"realm": "default", **REQUESTS[operation.name]}, operation.request)
         yield fenced("sh", f"curl -H \"$AUTH\" $API/{operation.name} -d '{body}'")
     if operation.name in REPLIES:
         yield fenced("json", _encode_example(REPLIES[operation.name], operation.reply))
@@ -149,7 +153,8 @@ def _encode_example(example: dict[str, Any], struct: type) -> str:
 def _get_fields(struct: type) -> tuple[inspect.Field, ...]:
     type_info = inspect.type_info(struct)
     assert isinstance(type_info, inspect.StructType)
-    return type_info.fields
+    is_general = issubclass(struct, Request | InRealm | InRealmFromNodes)  # The introduction describes their realm.
+    return tuple(field for field in type_info.fields if not (is_general and field.name == "realm"))
 
 
 def _select_fields(shared: SharedFields) -> list[inspect.Field]:
@@ -191,7 +196,7 @@ class TypeDescriber:
         """Describe an operation's request or response, as ``role`` says."""
         fields = _get_fields(struct)
         if not fields:
-            return f"The {role} has no fields."
+            return f"The {role} has no fields of its own."
         if struct in self._links and len(fields) > 1:  # A single field is quicker to read than to look up.
             return f"The {role} is a {self._links[struct]}."
 

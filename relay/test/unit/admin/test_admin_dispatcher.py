@@ -196,7 +196,7 @@ class SessionTests(OperationsCase):
         for operation in (operations.LIST_SESSIONS, operations.REFRESH_SESSIONS, operations.END_SESSIONS):
             everybody = {} if operation is operations.LIST_SESSIONS else {"everybody": True}
             for selection in (*selections, everybody):
-                for name in operations.Sessions.__struct_fields__:
+                for name in operations.FILTERS:
                     self.assertEqual(count(operation, selection | {name: "192.0.2.99"}), 0, (operation.name, name))
             self.assertEqual(count(operation, everybody), 1)
 

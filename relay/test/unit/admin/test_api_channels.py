@@ -53,7 +53,7 @@ class ChannelTests(ApiCase):
         self.assertEqual((member["device"], member["info"]), ("phone", {"mood": "good"}))
 
         presence = self.json("channel.presence?channel=room.1&count_only=true", method="GET")
-        self.assertEqual(presence, {"count": 1, "members": []})
+        self.assertEqual(presence, {"realm": "default", "count": 1, "members": []})
 
     def test_history_is_paged(self):
         client = self.core.connect("ann")
@@ -90,13 +90,13 @@ class ChannelTests(ApiCase):
     def test_user_can_be_added_and_removed_as_member(self):
         client = self.core.connect("ann")
         request = b'{"channel":"room.1","user":"ann"}'
-        self.assertEqual(self.json("channel.subscribe", request), {"changed": True})
-        self.assertEqual(self.json("channel.subscribe", request), {"changed": False})
+        self.assertEqual(self.json("channel.subscribe", request), {"realm": "default", "changed": True})
+        self.assertEqual(self.json("channel.subscribe", request), {"realm": "default", "changed": False})
         self.assertEqual(self.json("publish/room.1", b"x"), {"reached": 1})
         self.assertEqual(len(client.receive(kinds.EVENT)), 1)
 
-        self.assertEqual(self.json("channel.unsubscribe", request), {"changed": True})
-        self.assertEqual(self.json("channel.unsubscribe", request), {"changed": False})
+        self.assertEqual(self.json("channel.unsubscribe", request), {"realm": "default", "changed": True})
+        self.assertEqual(self.json("channel.unsubscribe", request), {"realm": "default", "changed": False})
         self.assertEqual(self.json("publish/room.1", b"x"), {"reached": 0})
 
     def test_key_adds_members_only_within_its_names(self):

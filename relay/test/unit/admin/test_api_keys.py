@@ -65,7 +65,7 @@ class WhoTests(ApiCase):
 
         guest = self.core.connect("ann")
         guest.send(kinds.SUBSCRIBE, "room.1")
-        self.assertEqual(self.json("publish/room.1", b"x", Authorization="Bearer t"), {"reached": 0})
+        self.assertEqual(self.json("publish/room.1", b"x", Authorization="Bearer t"), {"realm": "tenant", "reached": 0})
 
     def test_wrong_keys_are_throttled(self):
         """Responses to wrong keys are delayed and limited in number. A valid key is not affected."""

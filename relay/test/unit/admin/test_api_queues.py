@@ -54,7 +54,7 @@ class QueueTests(QueueApiCase):
         texts = [(message["name"], message["text"]) for message in peeked["messages"]]
         self.assertEqual((texts, peeked["more"]), ([("letter", "one"), ("letter", "two")], True))
 
-        self.assertEqual(self.execute("queue.purge", queue="mail"), {"messages": 3})
+        self.assertEqual(self.execute("queue.purge", queue="mail"), {"realm": "default", "messages": 3})
         self.assertEqual(self.execute("queue.peek", queue="mail"), {"messages": [], "more": False})
 
     def test_enqueue_names_the_message_after_its_queue_by_default(self):
@@ -89,11 +89,11 @@ class QueueTests(QueueApiCase):
         self.assertAlmostEqual(queue["oldest_ms"], 4300, delta=350)
 
     def test_paused_queue_delivers_nothing(self):
-        self.assertEqual(self.execute("queue.pause", queue="mail"), {"paused": True})
+        self.assertEqual(self.execute("queue.pause", queue="mail"), {"realm": "default", "paused": True})
         self.execute("push", name="letter", queue="mail", text="one")
         worker = self.core.worker("mail")
         self.assertEqual(self.core.deliveries(worker), [])
-        self.assertEqual(self.execute("queue.resume", queue="mail"), {"paused": False})
+        self.assertEqual(self.execute("queue.resume", queue="mail"), {"realm": "default", "paused": False})
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"one"])
 
     def test_dead_letters_are_shown_requeued_and_removed(self):
@@ -108,9 +108,12 @@ class QueueTests(QueueApiCase):
         self.assertEqual(
             [(message["text"], message["reason"] != "") for message in peeked], [("one", True), ("two", True)]
         )
-        self.assertEqual(self.execute("queue.requeue", queue="mail", offsets=[peeked[0]["offset"]]), {"messages": 1})
+        self.assertEqual(
+            self.execute("queue.requeue", queue="mail", offsets=[peeked[0]["offset"]]),
+            {"realm": "default", "messages": 1},
+        )
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"one"])
-        self.assertEqual(self.execute("queue.remove", queue="mail"), {"messages": 1})
+        self.assertEqual(self.execute("queue.remove", queue="mail"), {"realm": "default", "messages": 1})
 
     def test_operator_can_inspect_and_empty_inbox(self):
         self.execute("push", name="letter", user="ann", level=1, text="one")
@@ -121,7 +124,7 @@ class QueueTests(QueueApiCase):
         guest = self.core.connect("eve")
         refused = guest.reply_to(guest.send(kinds.QUEUE_KIND, "$inbox.ann", {"op": "purge"}))
         self.assertEqual((refused.kind, b"reserved" in refused.body), (kinds.ERROR, True))
-        self.assertEqual(self.execute("queue.purge", queue="$inbox.ann"), {"messages": 1})
+        self.assertEqual(self.execute("queue.purge", queue="$inbox.ann"), {"realm": "default", "messages": 1})
 
 
 class QueueTestsOverResource(OverResource, QueueTests):

@@ -73,7 +73,9 @@ class BrowsingTests:
     def test_key_sees_only_its_realm(self):
         self.retain("a")
         self.use_key(realm="other")
-        self.assertEqual((self.listed(), self.execute("retained.delete", channel="a")), ([], {"deleted": False}))
+        self.assertEqual(
+            (self.listed(), self.execute("retained.delete", channel="a")), ([], {"realm": "other", "deleted": False})
+        )
 
     def test_private_response_topic_is_not_listed(self):
         self.retain(f"{RESPONSE_CHANNEL_PREFIX}secret.reply")
@@ -92,7 +94,10 @@ class BrowsingTests:
 
     def test_only_the_named_value_is_deleted(self):
         self.retain("a", "b")
-        self.assertEqual((self.execute("retained.delete", channel="a"), self.listed()), ({"deleted": True}, ["b"]))
+        self.assertEqual(
+            (self.execute("retained.delete", channel="a"), self.listed()),
+            ({"realm": "default", "deleted": True}, ["b"]),
+        )
 
 
 class MemoryTests(BrowsingTests, RetainedCase):

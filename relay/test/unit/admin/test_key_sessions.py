@@ -87,7 +87,7 @@ class KeySessionTests(SynchronousTestCase):
         requests = [("token.issue", {"user": "ann", "permissions": {"call": [pattern]}}) for pattern in patterns]
         requests.append(("listener.start", {"settings": {}}))
         for operation, request in requests:
-            self.assertIn(b'realm: ""', self.answer("admin", kinds.PULL, f"$admin.{operation}", request).body)
+            self.assertIn(b'realm: "*"', self.answer("admin", kinds.PULL, f"$admin.{operation}", request).body)
 
     def test_key_is_limited_to_its_realm(self):
         self.core.connect(token="relay_read")

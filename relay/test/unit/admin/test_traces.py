@@ -108,7 +108,7 @@ class TraceTests(ApiCase):
 
         self.core.hub.add_local_providers({name: SimpleNamespace(pull=pull)})
         self.core.hub.system_procedure_guards[name.partition(".")[0]] = lambda session, name: None
-        stream = self.traces.follow(Follow(), caller)
+        stream = self.traces.follow(Follow(), caller.in_realm("default"))
         first = Deferred.fromCoroutine(self.next_of(stream))
         self.ann.send(kinds.PULL, name, {"text": "the password"})
         self.core.pass_time(0.1)
@@ -229,7 +229,7 @@ class TraceTests(ApiCase):
 
     def test_names_of_a_key_apply_to_queue_and_procedure(self):
         caller = Caller(name="test", name_permissions=permissions_for(Permit(subscribe=("public.*",)), ""))
-        subscriber = TraceSubscriber(Follow(), caller, self.core.hub)
+        subscriber = TraceSubscriber(Follow(), caller.in_realm("default"), self.core.hub)
         for field in (kinds.QUEUE, kinds.PROCEDURE):
             for target, is_visible in (("public.in", True), ("secret.in", False)):
                 push = Message(kinds.PUSH, "public.job", fields={field: target})

@@ -45,7 +45,7 @@ class MessageOptionTests(SynchronousTestCase):
             (_options.PUSH, messages.Push, "name"),
             (_options.ENQUEUE - {"delay_s"}, messages.EnqueueRequest, "queue"),
         ):
-            self.assertEqual(options, set(request.__struct_fields__) - {positional, "body", "text", "data"})
+            self.assertEqual(options, set(request.__struct_fields__) - {positional, "realm", "body", "text", "data"})
 
 
 class ClaimTests(SynchronousTestCase):
