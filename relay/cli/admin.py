@@ -40,7 +40,6 @@ DESTRUCTIVE_OPERATIONS: Final = frozenset(
         "queue.purge",
         "queue.forget",
         "queue.remove",
-        "realm.delete",
         "retained.delete",
         "room.close",
         "room.reload",
@@ -235,6 +234,7 @@ node.add_command(profile)  # It replaces the generated command, which would prin
 problem: Final = group("problem", "List recent problems that have ended.")
 procedure: Final = group("procedure", "List the procedures that clients provide.")
 proxy: Final = group("proxy", "Manage the reverse proxy's routes and backends.")
+realm: Final = group("realm", "List the realms (tenants), or delete the data of one.")
 retained: Final = group("retained", "List and delete last values (retained messages).")
 room: Final = group("room", "Create, list, call, close and test game rooms.")
 job: Final = group("job", "Show or cancel a tracked job by its handle.")
@@ -257,6 +257,7 @@ admin: Final = admin_group(
     problem,
     procedure,
     proxy,
+    realm,
     retained,
     room,
     schedule,

@@ -100,8 +100,8 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
     """Run one operation and return the exit status."""
     if options["realm"]:
         request = {**request, "realm": options["realm"]}
-    if options["realm"] == EVERY_REALM:
-        options = {**options, "realm": ""}  # The session itself is in one realm.
+    if options["realm"] == EVERY_REALM or operation.name == "realm.delete":
+        options = {**options, "realm": ""}  # The command's own session must be in one realm, and outlast it.
 
     async def command(client: Client, options: Options) -> int:
         arguments = {name: value for name, value in request.items() if value is not None}

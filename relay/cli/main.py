@@ -84,6 +84,7 @@ SECTIONS: Final = {
         "procedure": ("relay.cli.admin:procedure", "List the procedures that clients provide."),
         "application": ("relay.cli.admin:application", "List the plugins and components, and their errors."),
         "room": ("relay.cli.admin:room", "Create, list, call, close and test game rooms."),
+        "realm": ("relay.cli.admin:realm", "List the realms (tenants), or delete the data of one."),
         "trace": ("relay.cli.admin:trace", "Follow messages and time each step."),
         "listener": ("relay.cli.admin:listener", "Start and stop listeners while a node runs."),
         "logger": ("relay.cli.admin:logger", "Change log levels while a node runs."),

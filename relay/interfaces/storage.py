@@ -118,6 +118,12 @@ class IHistoryCatalog(Interface):
     def counts(realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
         """Count the stored publications of each channel in ``names``. Channels without publications are omitted."""
 
+    def count_by_realm(done: Callable[[dict[str, int] | RelayError], None]) -> None:
+        """Count the channels that ``names`` would list, for each realm that has any."""
+
+    def refresh() -> None:
+        """Make the next answer current, if answers are otherwise reused for a while."""
+
 
 class IQueueStore(Interface):
     """Stores queue messages, by realm and queue, until they are acknowledged.
@@ -241,6 +247,9 @@ class IPresence(Interface):
 
         Each record is (realm, user, Unix time in ms). The records are written in the background.
         """
+
+    def forget(realm: str, done: Callable[[RelayError | None], None]) -> None:
+        """Delete the times of all users of a realm."""
 
     def last_seen(realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Look up a user's last-seen Unix time in ms.

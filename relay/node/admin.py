@@ -30,6 +30,8 @@ from relay.admin.handlers.node import NodeOperations
 from relay.admin.handlers.procedures import ProcedureOperations
 from relay.admin.handlers.profiles import ProfileOperations
 from relay.admin.handlers.queues import QueueOperations
+from relay.admin.handlers.realm_deletion import RealmDeletion
+from relay.admin.handlers.realm_list import RealmListOperation
 from relay.admin.handlers.restart import RestartOperation
 from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.handlers.rooms import RoomOperations
@@ -136,6 +138,8 @@ class AdminService(NodeService):
         self._samplers = channels.activity, queues.activity, OverdueScanner(core.router.queues.registry)
         SessionOperations(dispatcher, hub, core.sessions, auth.cookies)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
+        RealmListOperation(dispatcher, hub, core.router, node.history_catalogs)
+        RealmDeletion(dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs)
         ProcedureOperations(dispatcher, hub, core.application.plugin_by_procedure)
         view = ApplicationView(node)
         ApplicationOperations(

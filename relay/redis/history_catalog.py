@@ -48,6 +48,7 @@ class RedisHistoryCatalog:
         self._scanning = DeferredLock()
         self._channels: dict[str, set[str]] = {}
         self._reuse_until = 0.0
+        self._needs_scan = False
         self._has_logged_denial = False
         self._scan_omission = ""
 
@@ -61,19 +62,28 @@ class RedisHistoryCatalog:
     def names(self, realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
         """List all of a realm's channels as one page."""
 
-        async def list_names() -> tuple[Sequence[str], str]:
-            try:
-                channels = await self.find_channels() if self._client.up else {}
-            except Denied as error:
-                # SCAN is optional, so the channels of the other stores must still be listed.
-                if not self._has_logged_denial:
-                    self._has_logged_denial = True
-                    log.warn("{error}", error=str(error))
-                self._scan_omission = str(error)
-                channels = {}
-            return list(channels.get(realm, ())), ""
+        listing = Deferred.fromCoroutine(self._find_listable_channels())
+        report_to(done, listing.addCallback(lambda channels: (list(channels.get(realm, ())), "")))
 
-        report_to(done, Deferred.fromCoroutine(list_names()))
+    def count_by_realm(self, done: Callable[[dict[str, int] | RelayError], None]) -> None:
+        """Count the channels of each realm."""
+        listing = Deferred.fromCoroutine(self._find_listable_channels())
+        report_to(done, listing.addCallback(lambda channels: {realm: len(names) for realm, names in channels.items()}))
+
+    def refresh(self) -> None:
+        """Make the next listing scan the keys again."""
+        self._needs_scan = True
+
+    async def _find_listable_channels(self) -> dict[str, set[str]]:
+        try:
+            return await self.find_channels() if self._client.up else {}
+        except Denied as error:
+            # SCAN is optional, so the channels of the other stores must still be listed.
+            if not self._has_logged_denial:
+                self._has_logged_denial = True
+                log.warn("{error}", error=str(error))
+            self._scan_omission = str(error)
+            return {}
 
     def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
         """Count the stored publications of some channels."""
@@ -86,7 +96,10 @@ class RedisHistoryCatalog:
     async def find_channels(self) -> dict[str, set[str]]:
         """Return the names of the channels of each realm. Raises ``RelayError``."""
         async with self._scanning:
-            if self._clock.seconds() >= self._reuse_until:
+            if self._needs_scan or self._clock.seconds() >= self._reuse_until:
+                # A scan that is running during ``refresh`` may have passed a new key, so it must not count.
+                self._needs_scan = False
+                self._reuse_until = 0.0
                 await self._scan()
         return self._channels
 

@@ -58,6 +58,22 @@ class RedisPresence:
             yield key, ("ZADD", key, "GT", *pairs)
             yield key, ("ZREMRANGEBYRANK", key, 0, -self._users_max - 1)
 
+    def forget(self, realm: str, done: Callable[[RelayError | None], None]) -> None:
+        """Delete the times of all users of a realm."""
+
+        def deleted(_: object) -> None:
+            if self._local_store is None:
+                done(None)
+            else:
+                self._local_store.forget(realm, done)
+
+        def failed(failure: Failure) -> None:
+            failure.trap(RedisError)
+            done(Unavailable(f"redis: {failure.getErrorMessage()}"))
+
+        key = self._key_prefix + realm
+        self._client.execute(key, "ZREMRANGEBYRANK", key, 0, -1).addCallbacks(deleted, failed)
+
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the later of the times in Redis and in the local store."""
 

@@ -168,13 +168,17 @@ class RetainedOperations:
         return RetainedPage(values=tuple(rows), next=next_cursor)
 
     async def _delete(self, request: DeleteRetained, caller: Caller) -> RetainedDeleted:
-        """Publish an empty value. Every version and every store treats that as a deletion, on all nodes."""
         require(caller.name_permissions, "manage", "channel", request.channel)
         if not await self._values.read(caller.realm, [request.channel]):
             return RetainedDeleted(deleted=False)
 
-        frame = Message(kinds.PUBLISH, request.channel, flags=kinds.RETAINED, seq=SEQ)
-        reply = self._requester.request(caller, self._router.channels.publish, frame)
-        if not isinstance(reply, Message):
-            await reply
+        await clear_last_value(self._requester, self._router, caller, request.channel)
         return RetainedDeleted(deleted=True)
+
+
+async def clear_last_value(requester: RouterRequester, router: Router, caller: Caller, channel: str) -> None:
+    """Publish an empty value. Every store treats that as a deletion, on all nodes."""
+    frame = Message(kinds.PUBLISH, channel, flags=kinds.RETAINED, seq=SEQ)
+    reply = requester.request(caller, router.channels.publish, frame)
+    if not isinstance(reply, Message):
+        await reply

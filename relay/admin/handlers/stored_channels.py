@@ -1,8 +1,9 @@
-"""Finds the channels that have a history in this process's stores, for ``channel.list``."""
+"""Finds the channels that have a history in this process's stores, for ``channel.list`` and ``realm.*``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 
 from twisted.internet.interfaces import IReactorTime
@@ -44,6 +45,24 @@ class StoredChannels:
                 if not cursor:
                     break
         return result
+
+    async def all_names(self, realm: str) -> AsyncIterator[Sequence[str]]:
+        """Yield pages of all channels that a realm has at this moment, in no order. Raises ``RelayError``."""
+        for catalog in list(self._catalogs()):
+            catalog.refresh()
+            cursor = ""
+            while True:
+                names, cursor = await defer_outcome(partial(catalog.names, realm, cursor))
+                yield names
+                if not cursor:
+                    break
+
+    async def count_by_realm(self) -> Counter[str]:
+        """Return the number of channels in each realm that has any. Raises ``RelayError``."""
+        counts: Counter[str] = Counter()
+        for catalog in list(self._catalogs()):
+            counts.update(await defer_outcome(catalog.count_by_realm))
+        return counts
 
     async def counts(self, realm: str, names: Sequence[str]) -> dict[str, int]:
         """Return the number of stored publications for each channel in ``names``.

@@ -86,6 +86,11 @@ class Memberships:
         """Return the channels that a user is subscribed to, and the user's role in each."""
         return self._by_user.get((realm, user), {})
 
+    def in_realm(self, realm: str) -> list[tuple[str, str]]:
+        """Return the user and the channel of each membership in a realm."""
+        users = ((user, channels) for (its_realm, user), channels in self._by_user.items() if its_realm == realm)
+        return [(user, channel) for user, channels in users for channel in channels]
+
     # --- all processes ----------------------------------------------------------------------------------------------
 
     def serve(self, requests: PeerRequests) -> None:

@@ -104,6 +104,10 @@ class BaseLastValues(ABC):
         """
 
     @abstractmethod
+    async def count_by_realm(self) -> dict[str, int]:
+        """Return the number of values in each realm that has any. Raises ``RelayError``."""
+
+    @abstractmethod
     async def read(self, realm: str, channels: Sequence[str]) -> list[LastValueEntry]:
         """Return the entries of those ``channels`` that have one, in the same order. Raises ``RelayError``."""
 

@@ -51,6 +51,9 @@ class LastValueSource(Protocol):
     async def read_page(self, realm: str, pattern: str, after: str) -> LastValuePage:
         """Read values that match a name or pattern, from the channels after ``after``. Raises ``RelayError``."""
 
+    async def count_by_realm(self) -> dict[str, int]:
+        """Return the number of values in each realm that has any. Raises ``RelayError``."""
+
     async def read_names(self, realm: str, prefix: str, after: str) -> tuple[list[str], str]:
         """Read some sorted channels that start with ``prefix`` and follow ``after``. Raises ``RelayError``.
 
@@ -138,6 +141,9 @@ class LastValueReader(BaseLastValues):
         page = await self.get_source().read_page(realm, pattern, after)
         entries = [self.entry_of(value) for value in page.values if pattern_reaches(pattern, value.channel)]
         return [entry for entry in entries if entry.event is not None], page.continue_after
+
+    async def count_by_realm(self) -> dict[str, int]:
+        return await self.get_source().count_by_realm()
 
     async def read(self, realm: str, channels: Sequence[str]) -> list[LastValueEntry]:
         found = []

@@ -346,6 +346,9 @@ class LastValueTable(BaseLastValues):
             self._cache_expires_at = now + NAME_CACHE_S
         return self._cached_names
 
+    async def count_by_realm(self) -> dict[str, int]:
+        return {realm: len(table.names()) for realm, table in self._realms.items() if table.names()}
+
     async def read(self, realm: str, channels: Sequence[str]) -> list[LastValueEntry]:
         return [entry for channel in channels if (entry := self.get(realm, channel))]
 

@@ -13,12 +13,14 @@ Each process refreshes the times of its online users every five minutes, at 1,00
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.authorization import USER_CHANNEL_PREFIX, authorize
 from relay.core.internode.peers import Hosts
 from relay.core.lifecycle_events import LifecycleEvent
+from relay.util.coroutines import defer_outcome
 from relay.wire import kinds
 from relay.wire.handshake import SubscribeOptions, UserPresence, write
 from relay.wire.internode import PRESENCE, USER, PresenceQuery, Target
@@ -220,6 +222,12 @@ class UserPresenceTracker:
             hub.on_lifecycle_event(LifecycleEvent(event, realm_name, at_ms, user=user))
 
     # --- last seen ------------------------------------------------------------------------------------------------
+
+    async def forget(self, realm: str) -> None:
+        """Delete when the users of a realm were last seen. Raises ``RelayError``."""
+        self._write()
+        if self._store is not None:
+            await defer_outcome(partial(self._store.forget, realm))
 
     def refresh_last_seen(self, now_s: float) -> None:
         """Record a batch of online users as seen, if a round is due. The node calls this once a second."""

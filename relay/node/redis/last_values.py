@@ -93,6 +93,11 @@ class SharedLastValues:
         self._table.submit()
         return await self._store.read_names(realm, prefix, after)
 
+    async def count_by_realm(self) -> dict[str, int]:
+        """Return the number of values in each realm that has any. Raises ``RelayError``."""
+        self._table.submit()
+        return await self._store.count_by_realm()
+
     def flush(self) -> Deferred[object]:
         """Write the pending values, and wait until all writes so far have succeeded or failed."""
         self._table.submit()

@@ -43,6 +43,11 @@ class MemoryPresence:
             if len(users) > self._users_max:
                 del users[next(iter(users))]
 
+    def forget(self, realm: str, done: Callable[[RelayError | None], None]) -> None:
+        """Delete the times of all users of a realm."""
+        self._realms.pop(realm, None)
+        done(None)
+
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the user's last-seen time in ms, or 0 if it is unknown."""
         done(self._realms.get(realm, {}).get(user, 0))

@@ -87,6 +87,9 @@ _NAMES: Final = f"SELECT json_group_array(name) FROM ({_STORED} AND n.name > ? O
 _COUNTS: Final = (
     f"SELECT json_group_object(name, count) FROM ({_STORED} AND n.name IN (SELECT value FROM json_each(?)))"
 )
+_CHANNELS_BY_REALM: Final = (
+    "SELECT r.name, count(*) FROM realms r JOIN channels c ON c.realm = r.id WHERE c.kept > 0 GROUP BY r.id"
+)
 NAMES_MAX: Final = 1000
 """The maximum number of channel names that one query returns, so that other reads do not have to wait long."""
 _SEEN: Final = "SELECT u.seen_ms FROM realms r JOIN users u ON u.realm = r.id WHERE r.name = ? AND u.user = ?"
@@ -239,6 +242,10 @@ class SqliteReader:
         names = msgspec.json.decode(text, type=list[str])
         cursor = max(names) if len(names) == NAMES_MAX else ""
         return names, cursor
+
+    def count_channels_by_realm(self) -> dict[str, int]:
+        """Return the number of channels with publications, for each realm that has any."""
+        return dict(self._connection.execute(_CHANNELS_BY_REALM))
 
     def channel_counts(self, realm: str, names: Sequence[str]) -> dict[str, int]:
         """Return the number of stored publications for those of ``names`` that have any."""

@@ -517,6 +517,12 @@ class SqliteHistory:
     def names(self, realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
         self._store.submit_read(ReadOp(lambda reader: reader.channel_names(realm, after), done, _identity))
 
+    def count_by_realm(self, done: Callable[[dict[str, int] | RelayError], None]) -> None:
+        self._store.submit_read(ReadOp(lambda reader: reader.count_channels_by_realm(), done, _identity))
+
+    def refresh(self) -> None:
+        """Do nothing, because every answer is current."""
+
     def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
         self._store.submit_read(ReadOp(lambda reader: reader.channel_counts(realm, names), done, _identity))
 
@@ -575,6 +581,11 @@ class SqlitePresence:
             unwritten[realm, user] = max(at_ms, unwritten.get((realm, user), 0))
         if len(unwritten) >= self._store.options.commit_messages_max:
             self.flush()
+
+    def forget(self, realm: str, done: Callable[[RelayError | None], None]) -> None:
+        """Delete the times of all users of a realm."""
+        self.flush()
+        self._store.submit(CallOp(lambda writer: writer.forget_last_seen(realm), done))
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the user's last-seen time in ms, or 0 if it is unknown."""

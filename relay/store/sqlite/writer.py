@@ -163,6 +163,10 @@ class SqliteWriter:
         for op in ops:
             op.fail(InternalError(f"a value cannot be stored: {error}", outcome="not_done"))
 
+    def forget_last_seen(self, realm: str) -> None:
+        """Delete a realm's last-seen times in the current transaction."""
+        self._connection.execute("DELETE FROM users WHERE realm = (SELECT id FROM realms WHERE name = ?)", (realm,))
+
     def record_last_seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
         """Record last-seen times in the current transaction."""
         rows = []

@@ -135,12 +135,12 @@ class ThiefTests(NodeCase):
     def test_revocation_names_its_realm(self):
         login = ["--url", self.node.tcp, "--user", "ops", "--password", "secret"]
         result = CliRunner().invoke(cli, ["token", "revoke", "t1", "--realm", "default", *login])
-        self.assertIn("revoked only in realm default", result.stderr)
+        self.assertIn("done in realm default", result.stderr)
 
     def test_refresh_that_finds_nobody_mentions_realms(self):
         login = ["--url", self.node.tcp, "--user", "ops", "--password", "secret"]
         result = CliRunner().invoke(cli, ["session", "refresh", "--of-user", "nobody", *login])
-        self.assertIn("no session matched; a key for one realm", result.stderr)
+        self.assertIn("no session matched; for another realm, use --realm", result.stderr)
 
     def test_stolen_token_stays_revoked_after_restart(self):
         stolen, own = (

@@ -69,7 +69,7 @@ class QueueTests(TestCase):
             out.splitlines(), ["1  job  <ann>  one", "2  jobs  <>  two  [priority 0]", "there are more: --after 2"]
         )
         self.assertIn("waiting    3\n", await self.output("info", "jobs"))
-        self.assertEqual(json.loads(await self.output("pause", "jobs", "--json")), {"realm": "default", "paused": True})
+        self.assertEqual(json.loads(await self.output("pause", "jobs", "--json")), {"paused": True})
         await self.output("resume", "jobs")
         took = await self.output("consume", "jobs", "--count", "3", "--credits", "1")
         self.assertEqual(sorted(line.split()[-1] for line in took.splitlines()), ["3", "one", "two"])

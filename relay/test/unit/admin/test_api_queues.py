@@ -55,7 +55,7 @@ class QueueTests(QueueApiCase):
         self.assertEqual((texts, peeked["more"]), ([("letter", "one"), ("letter", "two")], True))
 
         self.assertEqual(self.execute("queue.purge", queue="mail"), {"realm": "default", "messages": 3})
-        self.assertEqual(self.execute("queue.peek", queue="mail"), {"messages": [], "more": False})
+        self.assertEqual(self.execute("queue.peek", queue="mail"), {"realm": "default", "messages": [], "more": False})
 
     def test_enqueue_names_the_message_after_its_queue_by_default(self):
         self.execute("enqueue", queue="mail", text="one")

@@ -37,6 +37,9 @@ class FakePresence:
         self.batches.append(list(batch))
         self.times.update({(realm, user): at for realm, user, at in batch})
 
+    def forget(self, realm, done):
+        raise AssertionError("no test here deletes a realm")
+
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         self.waiting.append(lambda: done(self.error or self.times.get((realm, user), 0)))
 
