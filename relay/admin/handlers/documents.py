@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 CONFIG_PERMISSIONS: Final = Permissions(
-    Permit(call=("$config.get", "$config.put"), subscribe=("config.**",), publish=("config.**",))
+    Permit(call=("$config.get", "$config.put", "$config.delete"), subscribe=("config.**",), publish=("config.**",))
 )
 
 

@@ -22,6 +22,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from relay import errors
+from relay.admin.dispatcher import EVERY_NAME
 from relay.admin.handlers._retained import RetainedValues, clear_last_value
 from relay.admin.handlers.documents import CONFIG_PERMISSIONS
 from relay.admin.handlers.queues import run_queue_command
@@ -81,6 +82,7 @@ class RealmDeletion:
         if not allows_everything(caller.name_permissions, "manage"):
             raise errors.Denied("realm.delete needs a credential that may manage all names")
 
+        caller = attrs.evolve(caller, name_permissions=EVERY_NAME)  # The steps also publish, and list rooms.
         execute = partial(self._dispatcher.execute, caller=caller)
         revoked = await execute(sessions.REVOKE_TOKEN, sessions.RevokeToken(everybody=True))
         ended = await execute(sessions.END_SESSIONS, sessions.EndSessions(everybody=True, text="the realm was deleted"))
@@ -117,7 +119,10 @@ class RealmDeletion:
         execute = partial(self._dispatcher.execute, caller=editor)
         after = ""
         while True:
-            page = await execute(keys.LIST_DOCUMENTS, keys.ListDocuments(after=after))
+            try:
+                page = await execute(keys.LIST_DOCUMENTS, keys.ListDocuments(after=after))
+            except errors.Unsupported:
+                return  # These nodes have no key-value store.
             if page.stale:
                 raise errors.Unavailable("the realm's documents cannot be listed at the moment; try again")
             for document in page.documents:

@@ -17,7 +17,7 @@ from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMac
 from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import OperationMachine
 from relay.test.support.access.sites.operator_clients import OperatedNodes
-from relay.test.support.access.sites.operators import UNCHECKED_ROLE, Key
+from relay.test.support.access.sites.operators import UNCHECKED_ROLE, Key, User
 from relay.test.support.access.sites.world import LISTENERS
 from relay.test.support.access.tunnels import TunnelMachine, TunnelNodes
 
@@ -161,6 +161,10 @@ class SiteModelTests(ModelCase):
         self.assert_exercised("login with ticket", "invocation")
 
 
+def empty_site():
+    return {"auth": {}, "api": {"keys": []}, "listeners": {name: {} for name in LISTENERS}}
+
+
 class OperationModelTests(ModelCase):
     create_nodes = OperatedNodes
 
@@ -173,9 +177,27 @@ class OperationModelTests(ModelCase):
         keys.append(Key("admin", "default"))
         machine = OperationMachine(self.search)
         self.addCleanup(machine.teardown)
-        site = {"auth": {}, "api": {"keys": []}, "listeners": {name: {} for name in LISTENERS}}
-        machine.use_site(site, keys)
+        machine.use_site(empty_site(), keys)
         machine.handle_secrets(writer_node=0, watcher_node=0)
         for key in keys:
             machine.walk(key, "open.thing", node=0)
         self.assert_exercised("$raft.get by session", "kv.list by session")
+
+    def test_naming_realms(self):
+        """A short search seldom has each reach of a credential with a realm that it names, so this takes them."""
+        machine = OperationMachine(self.search)
+        self.addCleanup(machine.teardown)
+        tenant = User("acme", ("**", "$admin.**"), ("**",), UNCHECKED_ROLE)
+        walks = [
+            (Key("operate", "*"), ("acme", "*")),
+            (Key("admin", "*", has_session=True, authrole=UNCHECKED_ROLE), ("acme",)),
+            (Key("operate", ""), ("acme", "*", "default")),
+            (Key("admin", "acme"), ("acme", "default", "*")),
+            (Key("admin", "default"), ("acme",)),
+            (tenant, ("default", "*")),
+        ]
+        machine.use_site(empty_site(), [operator for operator, _ in walks])
+        for operator, realms in walks:
+            for named in realms:
+                machine.walk(operator, "open.thing", 0, named)
+        self.assert_exercised("purging a realm's job by key", "queue.peek by session")

@@ -3,6 +3,7 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.interop.topologies import admin, changes, features, following, steady, tunnels
+from relay.test.interop.topologies.promises import realms
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 
@@ -36,6 +37,7 @@ BEHAVIOURS_BY_GUIDE = {
     "server-sent-events": [features.event_stream_gets_publications, steady.ticket_is_valid_once_anywhere],
     "streamed-answers": [admin.tracked_job_is_followed_anywhere, steady.histories_are_identical],
     "tasks": [features.lock_passes_to_its_waiter],
+    "tenants": [realms.deleted_realm_is_empty_and_others_are_whole, admin.api_finds_and_calls_a_procedure],
     "transactions": [
         steady.job_is_stored_once,
         admin.tracked_job_is_cancelled_anywhere,

@@ -75,7 +75,7 @@ OPERATIONS = {
     **_each(
         "channel.list retained.list queue.list schedule.list session.list user.list procedure.list "
         "room.list tunnel.list direct.list turn.list webhook.list bridge.list node.show node.figures node.refusals "
-        "node.charts trace",
+        "node.charts trace realm.list",
         _in_realm("read"),
     ),
     "session.show": _in_realm("read", session=ABSENT),
@@ -84,6 +84,7 @@ OPERATIONS = {
     **_each("session.end session.refresh token.revoke", _in_realm("operate", user=ABSENT)),
     "token.check": _in_realm("operate", token=ABSENT),
     "token.issue": _in_realm("admin", user=ABSENT),
+    "realm.delete": _in_realm("admin", confirm=ABSENT),
     "webhook.retry": _in_realm("operate", webhook=ABSENT),
     "tunnel.open": _in_realm("admin", tunnel=ABSENT, user=ABSENT, kind="tcp", target=ABSENT),
     "tunnel.close": _in_realm("operate", tunnel=ABSENT),
@@ -110,6 +111,16 @@ OPERATIONS = {
     "proxy.rollback": _node_wide("admin", version=1),
     "drain.start": _node_wide("admin", over_s=3600),  # It comes last, because it may disconnect its caller.
 }
+
+
+def spans_realms(operation):
+    """Return whether an operation can act in all realms at once (authentication.md, "The realm of a request")."""
+    if operation.startswith("kv."):
+        return operation not in ("kv.documents", "kv.document", "kv.save")
+    if operation in ("token.revoke", "token.check", "tunnel.list", "tunnel.close", "realm.list"):
+        return True
+    subjects = ("session.", "webhook.", "bridge.", "direct.", "turn.", "node.")
+    return operation.startswith(subjects) or OPERATIONS[operation].is_node_wide
 
 
 class Procedure(NamedTuple):

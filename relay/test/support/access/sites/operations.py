@@ -6,6 +6,7 @@ import json
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, rule
 
+from relay.admin.schema.catalog import OPERATIONS
 from relay.test.support.access.clients import public_key
 from relay.test.support.access.comparison import serial_numbers
 from relay.test.support.access.model import REALMS
@@ -95,7 +96,7 @@ class OperationMachine(SiteComparison):
             client = HttpOperator(self.nodes[node], operator)
             is_connected = True
         else:
-            client = SessionOperator(lambda: self.publish(operator.realm, "open.nudge"))
+            client = SessionOperator(self.nudge_traces)
             is_connected = client.log_in_as(self.nodes[node], operator)
             self.check(operator, "login", "", Rights(self.model, operator).may_log_in(), is_connected)
         try:
@@ -103,8 +104,9 @@ class OperationMachine(SiteComparison):
         finally:
             client.disconnect()
 
-    def publish(self, realm, channel):
-        self.nodes.operate("publish", realm, channel=channel, text="hello")
+    def nudge_traces(self):
+        for realm in REALMS:
+            self.nodes.operate("publish", realm, channel="open.nudge", text="hello")
 
     def check(self, operator, question, detail, expected, actual):
         way = "by session" if operator.has_session else "by key"
@@ -115,11 +117,17 @@ class OperationMachine(SiteComparison):
 
     # Who may run what
 
-    @rule(number=numbers, name=choice("staff.thing", "open.thing"), node=numbers)
-    def run_everything(self, number, name, node):
-        self.walk(self.operators[number % len(self.operators)], name, node)
+    @rule(number=numbers, name=choice("staff.thing", "open.thing"), node=numbers, named=choice("", "*", *REALMS))
+    def run_everything(self, number, name, node, named):
+        self.walk(self.operators[number % len(self.operators)], name, node, named)
 
-    def walk(self, operator, name, node):
+    def walk(self, operator, name, node, named=""):
+        """Run the whole catalog, with ``named`` in the field ``realm``, beside a job in each realm."""
+        marks = {realm: f"job-{next(serial_numbers)}-of-{realm}" for realm in REALMS}
+        for realm, mark in marks.items():
+            self.nodes.operate("queue.purge", realm, queue=name)
+            self.nodes.operate("enqueue", realm, queue=name, text=mark)
+
         rights = Rights(self.model, operator)
         self.check_tenants()
         with self.client_of(operator, node) as client:
@@ -129,10 +137,27 @@ class OperationMachine(SiteComparison):
                 answer = client.call(procedure, with_name(catalog.PROCEDURES[procedure].arguments, name))
                 self.check_answer(operator, procedure, rights.may_call(procedure, name), answer)
             for operation, entry in catalog.OPERATIONS.items():
-                answer = self.run_operation(client, operation, with_name(entry.fields, name), self.nodes[node])
-                self.check_answer(operator, operation, rights.may_run(operation, name), answer)
+                fields = with_name(entry.fields, name) | ({"realm": named} if named else {})
+                answer = self.run_operation(client, operation, fields, self.nodes[node])
+                self.check_answer(operator, operation, rights.may_run(operation, name, named), answer)
+                self.check_realm(operator, operation, rights.realm_of(operation, named), answer, marks)
+        for realm, mark in marks.items():
+            is_kept = mark in json.dumps(self.nodes.operate("queue.peek", realm, queue=name))
+            is_purged = rights.realm_of("queue.purge", named) == realm and rights.may_run("queue.purge", name, named)
+            self.check(operator, "purging a realm's job", f"{realm}, naming {named!r}", is_purged, not is_kept)
         if not operator.has_session and self.nodes.application.seen_by_tenants:
             self.report("an authorizer was asked about an API key", self.nodes.application.seen_by_tenants[0][1])
+
+    def check_realm(self, operator, operation, realm, answer, marks):
+        """Check that an answer names the realm in which it was to act, and shows the job of no other."""
+        for other, mark in marks.items():
+            if mark in answer.text and realm not in (other, "*"):
+                self.report(f"{operation} has shown another realm's job", f"{operator}: {answer.text}")
+        if not answer.error and OPERATIONS[operation].names_realm:
+            reply = json.loads(answer.text)
+            named = (reply.get("body", {}) if operator.has_session else reply).get("realm", "default")
+            if named != realm:
+                self.report(f"{operation} has acted in the wrong realm", f"{operator}: {answer.text}")
 
     def run_operation(self, client, operation, fields, node):
         if operation in READS_THE_FILE:

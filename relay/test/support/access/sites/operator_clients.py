@@ -91,7 +91,9 @@ class HttpOperator:
     def _send(self, operation, fields):
         connection = http.client.HTTPConnection(HOST, self._node.web, timeout=TIMEOUT_S)
         self._cleanup.callback(connection.close)
-        if operation == "application.openapi":  # It also has a route of its own, which must check the same.
+        if (
+            operation == "application.openapi" and not fields
+        ):  # It also has a route of its own, which must check the same.
             connection.request("GET", "/api/v1/application/openapi.json", headers=self._headers)
         else:
             connection.request("POST", f"/api/v1/{operation}", json.dumps(fields), self._headers)

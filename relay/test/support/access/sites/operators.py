@@ -45,6 +45,10 @@ class Key(NamedTuple):
     user = ""
 
     @property
+    def may_name_any_realm(self):
+        return self.realm == "*" or (self.realm, self.role) == ("", "admin")
+
+    @property
     def secret(self):
         return f"relay_{secret_of('key-' + hash_of(repr(self))[-12:])}"
 
@@ -67,7 +71,7 @@ class Key(NamedTuple):
         patterns = self.names if "publish" in roles and action != "direct" else ()
         if action == "call" and "read" in roles:
             patterns += ("$admin.**",)
-        if action == "call" and "admin" in roles and self.realm in ("", "default"):
+        if action == "call" and "admin" in roles and self.realm in ("", "*", "default"):
             patterns += STORES
         return patterns
 
@@ -83,6 +87,7 @@ class User(NamedTuple):
     role = "admin"
     names = ("**",)
     has_session = True
+    may_name_any_realm = False
 
     @property
     def user(self):
@@ -112,21 +117,35 @@ class Rights:
     def __init__(self, site, operator):
         self._site = site
         self._operator = operator
-        self.realm = operator.realm or "default"
-        self._is_confined = isinstance(operator, Key) and bool(operator.realm)
+        self._own_realm = "" if operator.realm == "*" else operator.realm
+        self.realm = self._own_realm or "default"
+        self._is_confined = isinstance(operator, Key) and bool(self._own_realm)
 
     def may_log_in(self):
         return not self._site.logins.lacks_role(self._operator.session_role, self.realm)
 
-    def may_run(self, operation, name):
-        """Return whether an admin operation is allowed, with ``name`` in the place of ``NAME``."""
+    def realm_of(self, operation, named):
+        """Return the realm in which a request acts, with ``*`` for all, or None if it may not name ``named``."""
+        spans_realms = catalog.spans_realms(operation)
+        if self._own_realm:
+            return self._own_realm if named in ("", self._own_realm) else None
+        if not named:
+            return "*" if spans_realms else "default"
+        return named if self._operator.may_name_any_realm or spans_realms or named in ("default", "*") else None
+
+    def may_run(self, operation, name, named=""):
+        """Return whether an operation is allowed, with ``name`` in the place of ``NAME``, and the realm ``named``."""
         operator = self._operator
         rule = catalog.OPERATIONS[operation]
-        if rule.role not in ROLES[operator.role] or (rule.is_node_wide and self.realm != "default"):
+        realm = self.realm_of(operation, named)
+        if rule.role not in ROLES[operator.role] or realm is None:
+            return False
+        if rule.is_node_wide and realm not in ("*", "default") and not operator.may_name_any_realm:
             return False
         if self._is_confined and any(need.startswith(SHARED_BY_REALMS) for _, need in rule.session_needs):
             return False
-        if not all(_covers(operator.names, name if each == NAME else each) for each in rule.names):
+        is_invalid = realm == "*" and not catalog.spans_realms(operation)  # That is found before the names matter.
+        if not is_invalid and not all(_covers(operator.names, name if each == NAME else each) for each in rule.names):
             return False
         if not operator.has_session:
             return True
@@ -181,7 +200,7 @@ authroles = choice("", "", UNCHECKED_ROLE, UNCHECKED_ROLE, "staff", "guest")
 keys = st.builds(
     Key,
     role=choice("admin", *ROLES),
-    realm=choice("", *REALMS),
+    realm=choice("", "*", *REALMS),
     names=choice(("**",), ("**",), ("open.**",)),
     authrole=authroles,
     has_session=choice(False, False, True),

@@ -1,0 +1,150 @@
+"""Tests one back end with several tenants, against a real node."""
+
+import asyncio
+import time
+
+import jwt
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.admin.auth import hash_of
+from relay.backend import AsyncBackend, Backend
+from relay.client.aio import connect
+from relay.test.support.polling import until
+from relay.testing import RelayServer
+
+KEYS = {realm: f"relay_{number:x>43}" for number, realm in enumerate(("*", "", "default", "acme"))}
+
+
+class RealmTests(SynchronousTestCase):
+    def setUp(self):
+        entry = {"role": "publish", "may_log_out": True, "session_listeners": ["stream"]}
+        keys = [{"name": key, "realm": realm, "hash": hash_of(key), **entry} for realm, key in KEYS.items()]
+        self.server = self.enterContext(RelayServer({"api": {"keys": keys}}))
+        self.operator = self.enterContext(Backend(self.server.http_url, api_key=self.server.api_key))
+
+    def backend(self, key_realm):
+        return self.enterContext(Backend(self.server.http_url, api_key=KEYS[key_realm], secret=self.server.secret))
+
+    def jobs_in(self, realm):
+        return [job["body"] for job in self.operator.realm(realm).request("queue.peek", queue="pdf")["messages"]]
+
+    def test_requests_tokens_and_logouts_are_in_the_realm(self):
+        backend = self.backend("*")
+        acme, globex = backend.realm("acme"), backend.realm("globex")
+        self.assertIs(acme._transport, backend._transport)
+
+        async def scenario():
+            received = {"acme": [], "globex": []}
+            clients = {}
+            for tenant in (acme, globex):
+                name = tenant.realm_name
+                clients[name] = await connect(self.server.tcp_url, token=tenant.token("ann"))
+                await clients[name].subscribe("news", lambda event, name=name: received[name].append(event.value))
+                await clients[name].register("whose", lambda call, name=name: {"realm": name, "got": call.value})
+
+            for _ in range(2):  # A connection's second publication takes the shortcut.
+                self.assertEqual(acme.request("publish", channel="news", body=1), {"realm": "acme", "reached": 1})
+            globex.publish("news", 2)
+            await until(lambda: received == {"acme": [1, 1], "globex": [2]})
+            self.assertEqual(await asyncio.to_thread(globex.call, "whose", 7), {"realm": "globex", "got": 7})
+            self.assertRaises(errors.NoProvider, backend.call, "whose")
+
+            in_one = acme.log_out("ann")
+            self.assertEqual((in_one, in_one.realm, in_one.realms), (1, "acme", ("acme",)))
+            in_all = backend.log_out("ann")
+            self.assertEqual((in_all, in_all.realm, in_all.realms), (1, "*", ("globex",)))
+            for client in clients.values():
+                await client.close()
+
+        asyncio.run(scenario())
+
+    def test_async_back_end_has_realms_and_calls(self):
+        async def scenario():
+            async with AsyncBackend(self.server.http_url, api_key=KEYS["*"], secret=self.server.secret) as backend:
+                acme = backend.realm("acme")
+                await acme.enqueue("pdf", 1)
+                async with await connect(self.server.tcp_url, token=acme.token("van")) as van:
+                    await van.register("echo", lambda call: call.value)
+                    values = [b"\xff", "text", {"a": [1]}, b""]
+                    self.assertEqual([await acme.call("echo", value) for value in values], values)
+
+        asyncio.run(scenario())
+        self.assertEqual((self.jobs_in("acme"), self.jobs_in("default")), ([1], []))
+
+    def test_call_ends_before_the_back_end_gives_up(self):
+        backend = self.enterContext(Backend(self.server.http_url, api_key=KEYS["*"], timeout_s=60))
+        self.assertIn("timeout_s", str(self.assertRaises(errors.BadBody, backend.call, "slow", deadline_ms=60_000)))
+
+        async def scenario():
+            async with await connect(self.server.tcp_url, token=self.server.token("van")) as van:
+                await van.register("slow", lambda call: asyncio.sleep(60))
+                await asyncio.to_thread(backend.call, "slow", deadline_ms=50)
+
+        self.assertRaises(errors.DeadlineExceeded, asyncio.run, scenario())
+
+    def test_each_step_of_a_batch_has_its_realm(self):
+        def step(number, **fields):
+            return {"push": {"name": "pdf", "queue": "pdf", "body": number, **fields}}
+
+        replies = self.backend("*").realm("acme").request("batch", steps=[step(1), step(2, realm="globex")])["replies"]
+        self.assertEqual([reply["push"]["realm"] for reply in replies], ["acme", "globex"])
+        replies = self.backend("acme").request("batch", steps=[step(3, realm="globex"), step(4, realm="*")])["replies"]
+        self.assertEqual([reply["error"]["error"] for reply in replies], ["denied", "denied"])
+        self.assertEqual((self.jobs_in("acme"), self.jobs_in("globex")), ([1], [2]))
+
+    def test_key_names_only_what_it_reaches(self):
+        for key_realm in ("", "default"):
+            backend = self.backend(key_realm)
+            backend.publish("news", 1)
+            for _ in range(2):
+                error = self.assertRaises(errors.Denied, backend.realm("acme").publish, "news", 1)
+                self.assertIn('realm: "*"', str(error))
+        self.assertEqual(self.backend("").log_out("ann", realm="acme").realm, "acme")
+        self.assertRaises(errors.BadBody, self.backend("*").realm("*").publish, "news", 1)
+        self.assertRaises(errors.BadBody, self.backend("*").realm("\x1fjournal").publish, "news", 1)
+
+    def test_back_end_of_one_realm_names_no_other(self):
+        acme = self.backend("*").realm("acme")
+        self.assertRaises(errors.ConfigError, acme.realm, "globex")
+        self.assertRaises(errors.ConfigError, acme.realm, "*")
+        self.assertRaises(errors.ConfigError, acme.log_out, "ann", realm="globex")
+        self.assertRaises(errors.ConfigError, acme.token, "ann", claims={"realm": "globex"})
+        for name in ("", None, 7):
+            self.assertRaises(errors.ConfigError, self.backend("*").realm, name)
+
+    def test_key_and_tokens_in_different_realms_are_refused(self):
+        backend = self.backend("default")
+        backend.token("ann")
+        backend.log_out("ann")
+        backend.token("ann", realm="shop")
+        for _ in range(2):
+            self.assertIn("backend.realm('shop')", str(self.assertRaises(errors.ConfigError, backend.log_out, "ann")))
+
+        backend = self.backend("acme")
+        backend.token("ann")
+        self.assertIn("backend.realm('acme')", str(self.assertRaises(errors.ConfigError, backend.enqueue, "pdf", 1)))
+        self.assertEqual(self.jobs_in("acme"), [])
+
+        backend = self.backend("acme")
+        backend.token("ann", realm="acme")
+        backend.enqueue("pdf", 2)
+        self.assertEqual(self.jobs_in("acme"), [2])
+
+    def test_no_session_is_in_all_realms(self):
+        self.assertRaises(errors.ConfigError, self.backend("*").realm("*").token, "ann")
+        token = jwt.encode(
+            {"sub": "ann", "realm": "*", "exp": time.time() + 60}, jwt.Key.load(self.server.secret, "HS256")
+        )
+
+        async def log_in(**login):
+            await (await connect(self.server.tcp_url, **login)).close()
+
+        self.assertRaises(errors.Unauthenticated, asyncio.run, log_in(token=token))
+        asyncio.run(log_in(token=KEYS["*"], realm="acme"))
+        for realm in ("*", "\x1fjournal"):
+            self.assertRaises(errors.RelayError, asyncio.run, log_in(token=KEYS["*"], realm=realm))
+
+    def test_naming_a_realm_selects_no_sessions(self):
+        error = self.assertRaises(errors.BadBody, self.operator.realm("acme").request, "session.end")
+        self.assertIn("everybody", str(error))
