@@ -22,6 +22,7 @@ ProblemKind = Literal[
     "founding",
     "import",
     "key-group",
+    "listener",
     "majority",
     "missing-node",
     "overload",

@@ -39,6 +39,7 @@ from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems, problems_with_plugins
 from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
+from relay.node.checks.missing_code import missing_code
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.warnings import log_guard_warnings
 from relay.node.command_line import CommandLineOverrides
@@ -425,11 +426,13 @@ class RelayService(MultiService):
             if not any(is_caused_by_placeholder(problem, bad_path) for bad_path in bad_paths)
         ]
         messages += located_settings_problems(config, parts[CoreService].plugins, bad_paths, source)
+        messages += [prefix_with_source(problem, source) for problem in missing_code(config, self._initial_config)]
         if messages:
             raise ConfigError("\n".join(messages))
         if sent is None:
             reject_emptied_file(self.path, parts.config, config)
         plan = plan_node_reload(self._initial_config, parts.config, config)
+        parts[ListenersService].check_addresses(plan.config)
         return plan.applied, plan.pending
 
     def reload(self) -> tuple[list[str], list[str]]:
@@ -445,6 +448,7 @@ class RelayService(MultiService):
         full_config, config = self._read(parts)
         reject_emptied_file(self.path, parts.config, config)
         plan = plan_node_reload(self._initial_config, parts.config, config)
+        parts[ListenersService].check_addresses(plan.config)
 
         parts.reconfigure(plan.config)
         parts[ListenersService].control.overrides.prune(full_config)

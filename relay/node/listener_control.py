@@ -198,6 +198,7 @@ class ListenerControl:
                 raise Conflict(f"{name} is the only listener with {access}: start another one first")
 
         overrides.stopped[name] = listener
+        self._listeners.start_errors.pop(name, None)
         self._node.adopt_config(msgspec.structs.replace(config, listeners=others), self._listeners)
         service = self._listeners.listening.pop(name, None)
         if service is not None:

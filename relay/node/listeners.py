@@ -27,9 +27,11 @@ from relay.errors import ConfigError
 from relay.http import static_directory
 from relay.http.request import Request
 from relay.http.site import Route, RouteFinder, Site
+from relay.interfaces.problems import Problem
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
+from relay.node.checks.preflight import check_address
 from relay.node.core import CoreService
 from relay.node.endpoints import parse_endpoint
 from relay.node.grpc import LazyGrpcService
@@ -177,11 +179,31 @@ class ListenersService(NodeService, MultiService):
             if service.listener_context.grpc is not None:
                 service.listener_context.grpc.stop()
 
+    def problems(self) -> Iterable[Problem]:
+        return [Problem("listener", f"listener {name} is closed: {error}") for name, error in self.start_errors.items()]
+
+    def check_addresses(self, config: Config) -> None:
+        """Raise ``ConfigError`` if a reload could not open a listener. By the time it tries, the old one is closed."""
+        opening = {listener.label: listener for listener in config.listeners}
+        released = []
+        for name, service in self.listening.items():
+            old = service.listener_context.listener
+            new = opening.get(name)
+            is_kept_by_workers = new is not None and new.address == old.address and self._node.worker is not None
+            if new is not None and (is_kept_by_workers or service.can_stay_open(new)):
+                del opening[name]
+            elif not (old.address.startswith("udp:") and service.listener_context.open):  # Its clients keep the port.
+                released.append(old)
+        for name, listener in opening.items():
+            try:
+                check_address(listener, released)
+            except ConfigError as error:
+                raise ConfigError(f"listener {name}: {error}") from None
+
     def reconfigure(self, config: Config) -> None:
         """Stop removed listeners, start new ones and update the rest.
 
-        If a listener fails, the error is logged, and the listener is tried again at the next reload. The other
-        listeners are not affected.
+        A listener that fails in spite of ``check_addresses`` is a problem of the node until a reload opens it.
         """
         for new_listener in config.listeners:  # before any listener is closed
             self._require_plugin_services(config, new_listener)

@@ -338,18 +338,9 @@ class ListenerService(Service):
         host = None if self._port is None else self._port.getHost()
         return int(host.port) if isinstance(host, IPv4Address | IPv6Address) else 0
 
-    def reconfigure(self, listener: Listener, limits: Limits, timing: Timing, slow: Slow) -> bool:
-        """Apply new settings to future connections.
-
-        Returns:
-            True on success. False if the listener must be reopened to apply the settings; in that case nothing is
-            changed.
-
-        Raises:
-            ConfigError: If the new certificates are unusable. Nothing is changed.
-        """
-        listener_context = self.listener_context
-        old = listener_context.listener
+    def can_stay_open(self, listener: Listener) -> bool:
+        """Return whether the settings in ``listener`` can be applied without reopening the socket."""
+        old = self.listener_context.listener
         if any(getattr(listener, name) != getattr(old, name) for name in FIXED):
             return False
         if (listener.secure is None) != (old.secure is None):
@@ -363,10 +354,20 @@ class ListenerService(Service):
             return False
         if listener.wamp.http_bridges and listener.wamp.uris != old.wamp.uris:
             return False
-        if listener_context.http is not None and listener.websocket.path != old.websocket.path:
-            return False  # the path is embedded in relay.js
+        # The path is embedded in relay.js.
+        return self.listener_context.http is None or listener.websocket.path == old.websocket.path
 
-        if self.contexts is not None and listener.tls is not None and listener.tls != old.tls:
+    def reconfigure(self, listener: Listener, limits: Limits, timing: Timing, slow: Slow) -> bool:
+        """Apply new settings to future connections, or change nothing and return False unless ``can_stay_open``.
+
+        Raises:
+            ConfigError: If the new certificates are unusable. Nothing is changed.
+        """
+        if not self.can_stay_open(listener):
+            return False
+
+        listener_context = self.listener_context
+        if self.contexts is not None and listener.tls is not None and listener.tls != listener_context.listener.tls:
             self.contexts.configure(listener.tls)
         listener_context.apply_settings(listener)
         listener_context.allows_unencrypted = _allows_unencrypted(listener)

@@ -19,6 +19,7 @@ The application:
     plugin_settings, model_shapes    a plugin's settings, as a struct or a pydantic model
     components, singletons           the ``components`` section, and whether elections can be held
     declarations, hook_names         declarations and misspelt hooks that relay will not use
+    missing_code                     plugins and classes that do not exist, for ``node.check``
     read_hooks                       the channels that plugins guard, or only appear to
 
 Settings with surprising effects, which are errors if they leave the node open:

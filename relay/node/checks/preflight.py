@@ -19,7 +19,7 @@ from relay.config import Config, Listener
 from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
 from relay.node.endpoints import parse_endpoint
-from relay.protocols.listener import describe_bind_error, endpoint_words
+from relay.protocols.listener import describe_bind_error, endpoint_words, remove_stale
 from relay.util import platforms
 
 TRIES_MAX: Final = 100
@@ -124,6 +124,30 @@ def check_ports(config: Config, own_ports: Container[str] = ()) -> Iterator[str]
     yield from other_errors
 
 
+def check_address(listener: Listener, released: Iterable[Listener]) -> None:
+    """Raise ``ConfigError`` if a running node could not open ``listener`` after closing those in ``released``."""
+    is_own = _socket_name(listener) in map(_socket_name, released)
+    port = _port(listener)
+    path = parse_endpoint(listener.address).options.get("address")
+    error = None
+    if port:
+        error = _try_bind(listener, int(port))
+    elif path:
+        for problem in unwritable_socket_files([listener]):
+            raise ConfigError(problem)
+        remove_stale(path)
+        if os.path.lexists(path):
+            error = OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
+    if error is not None and not (is_own and error.errno == errno.EADDRINUSE):
+        raise ConfigError(f"cannot listen on {listener.address}: {describe_bind_error(error)}")
+
+
+def _socket_name(listener: Listener) -> tuple[bool, str | None]:
+    """Return whether the listener uses UDP, and its port or its path."""
+    address = parse_endpoint(listener.address)
+    return address.kind == "udp", address.options.get("port") or address.options.get("address")
+
+
 def _try_bind(listener: Listener, port: int) -> OSError | None:
     """Try to bind the listener to ``port``, and return the error if that fails."""
     address = parse_endpoint(listener.address)
@@ -144,6 +168,15 @@ def _try_bind(listener: Listener, port: int) -> OSError | None:
 
 
 # --- folders --------------------------------------------------------------------------------------------------------
+
+
+def unwritable_socket_files(listeners: Iterable[Listener]) -> Iterator[str]:
+    """Yield a message for each Unix socket whose file this user cannot create."""
+    for listener in listeners:
+        path = parse_endpoint(listener.address).options.get("address")
+        directory = os.path.dirname(os.path.abspath(path)) if path else ""
+        if directory and not os.access(directory, os.W_OK | os.X_OK):
+            yield f"cannot listen on {listener.address}: {directory} is missing, or this user may not write to it"
 
 
 def unwritable_directories(config: Config) -> Iterator[tuple[str, bool]]:

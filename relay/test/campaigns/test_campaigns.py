@@ -145,7 +145,7 @@ class SignalTests(SynchronousTestCase):
             self.assertTrue(node.ready())
 
     def test_reload_retries_listener_whose_address_was_in_use(self):
-        """A listener that cannot bind does not block the others, and the next reload retries it."""
+        """The reload changes nothing until every listener can be opened."""
         with running() as node, socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()
@@ -156,14 +156,16 @@ class SignalTests(SynchronousTestCase):
             node.config["listeners"] += more
             node.write_config()
             node.signal(signal.SIGHUP)
-            self.wait_for(node, "listener one cannot start")
+            self.wait_for(node, "keeps the old one: listener one: cannot listen")
+            self.assertTrue(node.ready() and node.metrics())
+            self.assertFalse(path.exists())
+            taken.close()
+            node.signal(signal.SIGHUP)
+            self.wait_for(node, f"listening on {address}")
             self.wait_for(node, "listening on unix:")
             self.assertTrue(node.ready())
             with self.assertRaises(urllib.error.HTTPError):
                 node.metrics()
-            taken.close()
-            node.signal(signal.SIGHUP)
-            self.wait_for(node, f"listening on {address}")
 
     def test_startup_errors_print_one_line(self):
         with running() as other:

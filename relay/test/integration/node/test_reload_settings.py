@@ -7,6 +7,8 @@ import collections
 import functools
 import re
 import shutil
+import socket
+import sys
 import tempfile
 import types
 from pathlib import Path
@@ -17,12 +19,16 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay.bench.certificates import make_certificate
+from relay.client.tx import connect
 from relay.config import Config, Limits, Redis
 from relay.config.cluster import Cluster, ClusterPeer
+from relay.config.kcp import Kcp
+from relay.config.listener import Listener
 from relay.config.loader import schema
 from relay.config.loader._reload import plan_reload
 from relay.config.loader.load import load
 from relay.config.loader.paths import MADE, READ
+from relay.config.tls import Tls
 from relay.config.types import Section
 from relay.dialects.registry import protocols
 from relay.errors import ConfigError
@@ -33,6 +39,7 @@ from relay.node.nat.files import FileService
 from relay.node.reloading import plan_node_reload
 from relay.rooms import Room
 from relay.service import RelayService
+from relay.test.support.polling import until_twisted
 from relay.test.support.settings import other_values, walk_settings, with_all_sections, with_value
 from relay.util.ports import free_port
 
@@ -394,6 +401,74 @@ class PendingChangeTests(NodeCase):
             for operation in (service.changes, service.reload):
                 self.assertIn("has no settings", str(self.assertRaises(ConfigError, operation)))
         self.assertEqual(service.config, self.config)
+
+
+class FailingListenerTests(NodeCase):
+    def setUp(self):
+        super().setUp()
+        self.port = free_port()
+        self.config = self.with_listener(address=f"tcp:{self.port}:interface=127.0.0.1")
+
+    def with_listener(self, **settings):
+        return Config(data=self.config.data, listeners=(Listener(name="web", **settings),))
+
+    async def assert_refused(self, service, wanted, words):
+        self.file.write_bytes(encode(with_value(wanted, ("limits", "frames_per_s_max"), 7)))
+        for operation in (service.changes, service.reload):
+            self.assertIn(words, str(self.assertRaises(ConfigError, operation)))
+        await deferLater(reactor, 0)
+        self.assertEqual(service.parts.config, self.config)
+        self.assertEqual(service.parts[ListenersService].listening["web"].port(), self.port)
+
+    async def test_taken_port_changes_nothing(self):
+        taken = self.enterContext(socket.create_server(("127.0.0.1", 0)))
+        wanted = self.with_listener(address=f"tcp:{taken.getsockname()[1]}:interface=127.0.0.1")
+        await self.assert_refused(self.start(self.config), wanted, "listener web: cannot listen")
+
+    async def test_taken_socket_file_changes_nothing(self):
+        path = str(self.directory / "taken")
+        self.enterContext(socket.create_server(path, family=socket.AF_UNIX))
+        await self.assert_refused(self.start(self.config), self.with_listener(address=f"unix:{path}"), "in use")
+
+    async def test_unusable_certificate_changes_nothing(self):
+        wanted = with_value(self.config, ("listeners", 0, "tls"), Tls(certificate=str(self.file), key=str(self.file)))
+        await self.assert_refused(self.start(self.config), wanted, "no PEM certificate")
+
+    async def test_udp_port_that_clients_keep_changes_nothing(self):
+        self.config = self.with_listener(address=f"udp:127.0.0.1:{self.port}", transport="udp")
+        service = self.start(self.config)
+        client = await connect(reactor, f"udp://127.0.0.1:{self.port}")
+        wanted = self.with_listener(address=f"udp:127.0.0.1:{self.port}", transport="kcp", kcp=Kcp())
+        await self.assert_refused(service, wanted, "in use")
+        await client.close()
+
+    async def test_port_that_is_taken_during_the_reload_is_a_problem(self):
+        service = self.start(self.config)
+        port = free_port()
+        self.reload(service, self.with_listener(address=f"tcp:{port}:interface=127.0.0.1"))
+        self.enterContext(socket.create_server(("127.0.0.1", port)))
+        await until_twisted(reactor, lambda: "listener" in [problem.kind for problem in service.parts.problems()])
+
+
+class MissingCodeTests(NodeCase):
+    def check_plugin(self, reference):
+        service = self.start(self.config)
+        self.file.write_bytes(encode(with_value(self.config, ("handlers", "plugins"), (reference,))))
+        return service.changes()
+
+    def test_missing_module_is_reported(self):
+        self.assertIn("no module json.shop", str(self.assertRaises(ConfigError, self.check_plugin, "json.shop:Shop")))
+
+    def test_missing_class_is_reported(self):
+        self.assertIn("has no 'Shop'", str(self.assertRaises(ConfigError, self.check_plugin, "json.tool:Shop")))
+
+    def test_existing_plugin_is_not_imported(self):
+        package = self.directory / "unimported"
+        package.mkdir()
+        (package / "__init__.py").write_text("raise RuntimeError")
+        (package / "shop.py").write_text("class Shop: ...")
+        self.patch(sys, "path", [*sys.path, str(self.directory)])
+        self.assertEqual(self.check_plugin("unimported.shop:Shop"), ([], ["handlers.plugins"]))
 
 
 class DeclarationTests(SynchronousTestCase):
