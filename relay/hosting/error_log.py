@@ -32,8 +32,9 @@ ENTRIES_PER_OWNER_MAX: Final = 50
 SOURCE_CHARS_MAX: Final = 200
 MESSAGE_CHARS_MAX: Final = 1000
 TRACEBACK_CHARS_MAX: Final = 8000
-REFRESH_S: Final = 1.0
-"""Formatting is slow, so repeats within this time are only counted."""
+TRACEBACKS_PER_S_MAX: Final = 5
+"""Formatting is slow, so an error's further repeats within a second keep the traceback, and say so."""
+EARLIER_TRACEBACK: Final = "The error repeats often, and this traceback is that of an earlier repeat.\n"
 
 log = Logger()
 
@@ -52,7 +53,7 @@ class ErrorKind(StrEnum):
 
 
 class ErrorEntry(msgspec.Struct):
-    """An error and its repeats. The texts are those of a recent repeat.
+    """An error and its repeats. The message is that of the latest.
 
     Attributes:
         owner: The name of the plugin or component.
@@ -69,7 +70,8 @@ class ErrorEntry(msgspec.Struct):
     count: int = 0
     message: str = ""
     traceback: str = ""
-    formatted_at: float = 0.0
+    counted_since: float = 0.0
+    recent_count: int = 0
 
 
 class ErrorLog:
@@ -104,11 +106,16 @@ class ErrorLog:
         if entry is None:
             entry = ErrorEntry(owner, kind, self.clean(source, SOURCE_CHARS_MAX), now, now, next(self._numbers))
 
-        if not entry.count or abs(now - entry.formatted_at) >= REFRESH_S:
-            entry.formatted_at = now
-            entry.message = self.clean(mask_values(describe_exception(exception), *secrets), MESSAGE_CHARS_MAX)
+        if abs(now - entry.counted_since) >= 1:
+            entry.counted_since = now
+            entry.recent_count = 0
+        entry.recent_count += 1
+        entry.message = self.clean(mask_values(describe_exception(exception), *secrets), MESSAGE_CHARS_MAX)
+        if entry.recent_count <= TRACEBACKS_PER_S_MAX:
             text = mask_values(_format_traceback(exception, frames), *secrets)
             entry.traceback = self.clean(text, TRACEBACK_CHARS_MAX)
+        elif not entry.traceback.startswith(EARLIER_TRACEBACK):
+            entry.traceback = self.clean(EARLIER_TRACEBACK + entry.traceback, TRACEBACK_CHARS_MAX)
         entry.count += 1
         entry.last_at = now
         self._store(key, entry, 1)

@@ -39,6 +39,17 @@ class ErrorLogTests(SynchronousTestCase):
         self.assertEqual(list(self.log), [entry])
         self.assertEqual((entry.count, entry.first_at, entry.last_at, entry.message), (2, 0, 5, "ValueError: order 2"))
 
+    def test_quick_repeats_show_the_latest_error(self):
+        for number in range(3):
+            entry = self.record(raised(ValueError(f"order {number}")))
+        self.assertEqual(entry.message, "ValueError: order 2")
+        self.assertIn("order 2", entry.traceback)
+
+    def test_traceback_in_a_flood_says_that_it_is_an_earlier_one(self):
+        for number in range(100):
+            entry = self.record(raised(ValueError(f"order {number}")))
+        self.assertEqual((entry.message, entry.traceback.count("an earlier repeat")), ("ValueError: order 99", 1))
+
     def test_noisy_owner_displaces_only_its_own_entries(self):
         self.record(ValueError(), owner="quiet")
         for number in range(200):
