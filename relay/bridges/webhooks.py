@@ -73,7 +73,7 @@ UNAVAILABLE: Final = frozenset((429, 502, 503, 504))
 After other rejections, a batch of events is split in half to isolate a bad event. After these statuses, it is not.
 """
 REFUSALS_MAX: Final = 12
-"""The number of consecutive rejections after which the receiver is considered down.
+"""The number of consecutive rejections after which sending pauses.
 
 A single bad event must not trigger this. The limit is therefore higher than the number of rejections that it takes to
 isolate one event by repeatedly halving a batch of a thousand.
@@ -121,8 +121,7 @@ class WebhookSender:
         self._sending: set[Deferred[None]] = set()
         self._running = False
         self._refusals = 0
-        self._rejected_retries = 0
-        """How often a single event was rejected again since the last success. These are not among the ``_refusals``."""
+        self._has_failed = False
         self._pause_count = 0
         """The number of times that sending has been paused since the receiver went down, or 0 while it is up."""
         self._pause_timer: TimerCall | None = None
@@ -182,11 +181,8 @@ class WebhookSender:
 
     @property
     def is_down(self) -> bool:
-        """Whether sending is paused, or the receiver keeps rejecting the few events that are waiting."""
-        if self.pause_remaining_s:
-            return True
-        rejections = self._refusals + self._rejected_retries
-        return rejections >= REFUSALS_MAX and bool(self.outbox.rejected_batches)
+        """Whether sending is paused, or events are waiting and the latest request has failed."""
+        return bool(self.pause_remaining_s) or (self._has_failed and self._counts.waiting > 0)
 
     def retry_now(self) -> None:
         """Retry pending events now, skipping any remaining backoff."""
@@ -270,7 +266,8 @@ class WebhookSender:
         if span is not None:
             span.finish(status)
         if 200 <= status <= 299:
-            self._refusals = self._rejected_retries = self._pause_count = 0
+            self._refusals = self._pause_count = 0
+            self._has_failed = False
             self.delivered_at = dispatcher.unix_time()
             self.outbox.delivered(batch)
         elif status in UNAVAILABLE:
@@ -284,10 +281,9 @@ class WebhookSender:
         self._counts.failed += 1
         # On a quiet webhook, no success comes between the retries of a bad event. They have their own backoff.
         is_rejected_retry = refused and len(batch.entries) == 1 and batch.failures > 0
-        if is_rejected_retry:
-            self._rejected_retries += 1
-        else:
+        if not is_rejected_retry:
             self._refusals += 1
+        self._has_failed = True
         self.error = reason
         self.error_at = self._dispatcher.unix_time()
 

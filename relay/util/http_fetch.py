@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from email.utils import parsedate_to_datetime
-from typing import Final
+from typing import Final, NoReturn
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
@@ -75,18 +75,24 @@ async def fetch(
         return await collector.done
 
     deferred = Deferred.fromCoroutine(exchange())
-    deferred.addTimeout(timeout_s, clock)
+    deferred.addTimeout(timeout_s, clock, _raise_timeout)
     try:
         problem = await deferred
     except CancelledError:
         raise
     except Exception as error:
-        problem = f"{type(error).__name__}: {error}"
+        reasons = getattr(error, "reasons", ())  # Twisted wraps the cause in an exception without a readable text.
+        cause = reasons[0].value if reasons else error
+        problem = str(cause) if isinstance(cause, TimeoutError) else f"{type(cause).__name__}: {cause}"
         if not responses:
             raise FetchFailed(problem) from error
 
     response, collector = responses[0]
     return FetchResponse(response.code, collector.body, problem, response.headers)
+
+
+def _raise_timeout(outcome: object, timeout_s: float) -> NoReturn:
+    raise TimeoutError(f"timed out after {timeout_s:g} s")
 
 
 @implementer(IBodyProducer)

@@ -12,8 +12,6 @@ from http.client import HTTPException
 from typing import Final
 
 import msgspec
-from twisted.internet import defer
-from twisted.internet.error import ConnectingCancelledError
 from twisted.web.client import HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
@@ -149,7 +147,8 @@ class RegistryServers:
         try:
             response = await self._send(method, url + path, headers, content)
         except FetchFailed as error:
-            failure = Unavailable(f"{url}: {_describe_error(error)}")
+            is_late = isinstance(error.__cause__, TimeoutError)
+            failure = Unavailable(f"{url}: {'no answer within registry.timeout_s' if is_late else error}")
         else:
             is_allowed_error = response.status != HTTPStatus.OK and any(
                 text in response.body for text in allowed_errors
@@ -169,17 +168,6 @@ def _error_for(url: str, response: FetchResponse) -> Unavailable:
         return error_class(f"{url}: {response.problem}")
     explanation = response.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
     return Unavailable(f"{url}: status {response.status}, {explanation!r}")
-
-
-def _describe_error(error: FetchFailed) -> str:
-    """Describe a failed request, unwrapping the exception that Twisted puts around the cause."""
-    cause = error.__cause__ or error
-    wrapped_failures = getattr(error.__cause__, "reasons", ())
-    if wrapped_failures:
-        cause = wrapped_failures[0].value
-    if isinstance(cause, defer.CancelledError | defer.TimeoutError | ConnectingCancelledError):
-        return "no answer within registry.timeout_s"
-    return str(cause) or type(cause).__name__
 
 
 def decode_response[T](response: FetchResponse, response_type: type[T]) -> T:

@@ -330,16 +330,24 @@ class TellingTests(SynchronousTestCase):
         (hook,) = self.start_webhooks(webhook(events=("user_online",)))
         self.core.connect("bad")
         self.turn()
+        self.assertFalse(hook.is_down)
         for _ in range(REFUSALS_MAX):
-            self.assertFalse(hook.is_down)
             hook.retry_now()
             self.agent.answer(401)
-        self.assertTrue(hook.is_down)
+            self.assertTrue(hook.is_down)
 
         self.core.connect("ann")
         self.turn()
         self.agent.answer(200)
         self.assertFalse(hook.is_down)
+
+    def test_receiver_stays_down_during_the_next_attempt(self):
+        (hook,) = self.start_webhooks(webhook(events=("user_online",)))
+        self.core.connect("ann")
+        self.turn()
+        self.agent.answer(503)
+        hook.retry_now()
+        self.assertTrue(self.agent.asked and hook.is_down)
 
     def test_undelivered_events_are_sent_after_restart(self):
         self.start_webhooks(webhook())

@@ -1,14 +1,16 @@
-"""Tests that an oversized HTTP response fails no other request on a kept connection."""
+"""Tests for HTTP requests whose responses are oversized or missing."""
 
 from types import SimpleNamespace
 
 from twisted.internet.defer import Deferred, succeed
+from twisted.internet.error import ConnectionAborted, ConnectionDone
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
+from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.client import Agent, HTTPConnectionPool
 
-from relay.util.http_fetch import TOO_LARGE, fetch
+from relay.util.http_fetch import TOO_LARGE, FetchFailed, fetch
 
 BYTES_MAX = 10
 
@@ -17,7 +19,7 @@ def response(body, length):
     return b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (length, body)
 
 
-class OversizedResponseTests(SynchronousTestCase):
+class FetchCase(SynchronousTestCase):
     def setUp(self):
         self.clock = Clock()
         self.connections = []
@@ -36,6 +38,22 @@ class OversizedResponseTests(SynchronousTestCase):
             fetch(self.agent, self.clock, b"POST", "http://service/", headers={}, body=b"", **limits)
         )
 
+
+class MissingResponseTests(FetchCase):
+    def test_silence_is_called_a_timeout(self):
+        request = self.post()
+        self.clock.advance(60)
+        self.connections[0].connectionLost(Failure(ConnectionAborted()))
+        self.assertEqual(self.failureResultOf(request, FetchFailed).getErrorMessage(), "timed out after 60 s")
+
+    def test_closed_connection_is_named(self):
+        request = self.post()
+        self.connections[0].connectionLost(Failure(ConnectionDone()))
+        text = self.failureResultOf(request, FetchFailed).getErrorMessage()
+        self.assertEqual(text, "ConnectionDone: Connection was closed cleanly.")
+
+
+class OversizedResponseTests(FetchCase):
     def receive_oversized(self, length):
         request = self.post()
         self.connections[0].dataReceived(response(bytes(BYTES_MAX + 1), length))
