@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 import signal
+import subprocess
 import sys
 
 import yaml
@@ -10,7 +11,7 @@ import yaml
 from relay.test.support.doc_samples import with_ports
 from relay.test.support.doubts import SHORT_TIMERS, DoubtCase, Program, node_down, outlast_autobahns_retries
 from relay.test.support.paths import EXAMPLES
-from relay.test.support.polling import TIMEOUT_S, until
+from relay.test.support.polling import TIMEOUT_S, until, wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import NodeProcess, inherited
@@ -79,6 +80,18 @@ class PumpTests(FleetCase):
             pump = self.start_pump(self.node)
             pump.expect("'speed': 0")
         pump.expect("'speed': 50")
+
+    def test_back_end_calls_a_pump(self):
+        self.node.start()
+        code = with_ports((EXAMPLE / "blink.py").read_text("utf-8"), self.node)
+
+        def blink():
+            command = [sys.executable, "-c", code, "pump-1"]
+            return subprocess.check_output(command, env=inherited(), text=True, timeout=TIMEOUT_S)
+
+        self.assertEqual(blink(), "pump-1 is offline\n")
+        self.start_pump(self.node)
+        wait_until(lambda: blink() == "{'speed': 0}\n")
 
     async def test_pump_obeys_after_its_command_was_deleted(self):
         self.node.start()
