@@ -145,6 +145,7 @@ class ApiKeyAuthenticator:
         peer_requests: Reaches the other nodes, if there are any.
         is_revoked: Returns whether a login's ID has been revoked.
         await_revocations: Returns something to wait for if this process has just started, and may lack revocations.
+        is_starting: Returns whether this process is still waiting to meet the others.
     """
 
     def __init__(
@@ -158,7 +159,9 @@ class ApiKeyAuthenticator:
         peer_requests: PeerRequests | None = None,
         is_revoked: Callable[[str], bool] = lambda login_id: False,
         await_revocations: Callable[[], Awaitable[None] | None] = lambda: None,
+        is_starting: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_starting = is_starting
         self._is_revoked = is_revoked
         self._await_revocations = await_revocations
         self._peer_requests = peer_requests
@@ -283,6 +286,8 @@ class ApiKeyAuthenticator:
         holder = None if tickets_only else logins.get(key_hash)
         if holder is not None:
             return original_caller(holder, key)
+        if self._is_starting():  # Those that it has met so far may not know the key.
+            raise Unavailable("this node is starting")
 
         caller = None
         if issuer in requests.peers():

@@ -175,6 +175,8 @@ def denial(permissions: Permissions, action: Action, kind: TargetKind, name: str
 
 
 def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
+    if rule.overlaps_denied(name):
+        return Denied(f"no permission `{action}` for {kind} {name}; `deny` rules it out")
     message = f"no permission `{action}` for {kind} {name}; allowed: {rule}"
     if rule.none:
         message += f". List it under `{action}` in the `permissions` of the token, or of the login's settings"

@@ -35,6 +35,7 @@ Answers = Callable[[Request, bytes], AsyncGenerator[bytes]]
 
 ANONYMOUS_BYTES_MAX: Final = 65_536
 """The number of request bytes that may be buffered before the caller has to be authenticated."""
+OnTooLarge = Callable[[FrameTooLarge], object]
 Admit = Callable[[Request], Coroutine[Any, Any, object]]
 
 
@@ -42,9 +43,10 @@ Admit = Callable[[Request], Coroutine[Any, Any, object]]
 class MessageReceiver:
     """Splits a request into gRPC messages of at most ``bytes_max`` bytes, and passes each to ``message``."""
 
-    __slots__ = ("_buffer", "_bytes_max", "call")
+    __slots__ = ("_buffer", "_bytes_max", "_on_too_large", "call")
 
-    def __init__(self, call: GrpcCall, bytes_max: int) -> None:
+    def __init__(self, call: GrpcCall, bytes_max: int, on_too_large: OnTooLarge | None = None) -> None:
+        self._on_too_large = on_too_large
         self.call = call
         self._bytes_max = bytes_max
         self._buffer = bytearray()
@@ -87,6 +89,8 @@ class MessageReceiver:
                 if self.call.closed:
                     return
         except FrameTooLarge as error:
+            if self._on_too_large is not None:
+                self._on_too_large(error)
             self.call.finish(status.RESOURCE_EXHAUSTED, str(error))
         except RemoteProtocolError as error:
             self.call.finish(status.UNIMPLEMENTED, str(error), IDENTITY)
@@ -109,8 +113,15 @@ class UnaryMethod(MessageReceiver):
 
     __slots__ = ("_admit", "_function", "_message", "_received", "_work")
 
-    def __init__(self, function: Answer, call: GrpcCall, bytes_max: int, admit: Admit | None = None) -> None:
-        super().__init__(call, bytes_max)
+    def __init__(
+        self,
+        function: Answer,
+        call: GrpcCall,
+        bytes_max: int,
+        admit: Admit | None = None,
+        on_too_large: OnTooLarge | None = None,
+    ) -> None:
+        super().__init__(call, bytes_max, on_too_large)
         self._admit = admit
         self._received = 0
         self._function = function

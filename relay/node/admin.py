@@ -164,6 +164,7 @@ class AdminService(NodeService):
         self._profiles = ProfileOperations(dispatcher, node.reactor, 0 if node.worker is None else node.worker.number)
 
         refusals = self.refusals = RejectionLog(hub.unix_time, config.api.refusals_max, hub.clock)
+        dispatcher.rejections = refusals
         hub.on_refused = refusals.request
         gate.on_closed = refusals.connection
         gate.on_rejected = refusals.arrival
@@ -197,6 +198,7 @@ class AdminService(NodeService):
             node.collaborators().peer_requests,
             auth.revocations.is_token_revoked,
             auth.catch_up.check_login,
+            lambda: hub.remote_nodes is not None and not hub.remote_nodes.startup.is_finished,
         )
         core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(

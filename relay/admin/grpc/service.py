@@ -85,8 +85,9 @@ class GrpcAdminService:
                 handle_stream = partial(self._handle_stream, operation, read, write)
                 self.methods[path] = partial(ServerStreamingMethod, handle_stream, **options)
             else:
+                on_too_large = partial(dispatcher.record_refusal, operation, None, None)
                 handle_call = partial(self._handle_unary, operation, read, write)
-                self.methods[path] = partial(UnaryMethod, handle_call, **options)
+                self.methods[path] = partial(UnaryMethod, handle_call, on_too_large=on_too_large, **options)
 
         for path, handler in extra_methods.items():
             self.methods[path] = partial(UnaryMethod, handler, **options)
@@ -116,6 +117,13 @@ class GrpcAdminService:
         if not isinstance(result, Caller):
             await result
 
+    def _refuse_invalid(
+        self, operation: Operation[Any, Any], caller: Caller, error: msgspec.ValidationError
+    ) -> status.GrpcError:
+        problem = problems.validation_problem(error, operation.request)
+        self._dispatcher.record_refusal(operation, None, caller, problem.as_bad_body())
+        return to_grpc_error(problem)
+
     async def _handle_unary(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> bytes:
@@ -130,7 +138,7 @@ class GrpcAdminService:
                 parsed = _with_deadline(parsed, request)
             return write(await self._dispatcher.execute(operation, parsed, caller))
         except msgspec.ValidationError as error:
-            raise to_grpc_error(problems.validation_problem(error, operation.request)) from None
+            raise self._refuse_invalid(operation, caller, error) from None
         except errors.RelayError as error:
             raise to_grpc_error(problems.problem_of(error)) from None
 
@@ -148,7 +156,7 @@ class GrpcAdminService:
                 async for reply in replies:
                     yield write(reply)
         except msgspec.ValidationError as error:
-            raise to_grpc_error(problems.validation_problem(error, operation.request)) from None
+            raise self._refuse_invalid(operation, caller, error) from None
         except errors.RelayError as error:
             raise to_grpc_error(problems.problem_of(error)) from None
 

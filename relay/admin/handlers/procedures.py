@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -59,11 +60,13 @@ class ProcedureOperations:
             plugins = dict.fromkeys(plugins, UNNAMED_PLUGIN)
         known_names = procedures.keys() | plugins.keys() if plugins else procedures
         matches = name_filter(request.pattern, request.search)
+        waiting = self._hub.waiting_handler_calls
+        pending = Counter(call.name for call in waiting if call.caller and call.caller.realm.name == caller.realm)
 
         def rank(name: str) -> int:
             procedure = procedures.get(name)
             if procedure is None:
-                return 0
+                return pending[name] if request.order == "pending" else 0
             return len(procedure.providers) if request.order == "providers" else _count_pending(procedure)
 
         names, next_cursor = await select_page(
@@ -80,7 +83,9 @@ class ProcedureOperations:
                 rows.append(_describe_procedure(procedures[name], plugins.get(name, "")))
             elif name in plugins:
                 rows.append(
-                    ProcedureShown(procedure=name, policy="", providers=(), pending=0, provided=0, plugin=plugins[name])
+                    ProcedureShown(
+                        procedure=name, policy="", providers=(), pending=pending[name], provided=0, plugin=plugins[name]
+                    )
                 )
         return ProcedurePage(procedures=tuple(rows), next=next_cursor)
 

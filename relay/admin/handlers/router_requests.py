@@ -49,7 +49,7 @@ class RouterRequester:
         else:
             identity = helper_identity(realm, caller.name_permissions)
             if session is None:
-                session = InternalSession(self._hub, identity)
+                session = InternalSession(self._hub, identity, is_for_api=True)
             else:
                 session.act_for(identity)
 

@@ -45,6 +45,7 @@ class TraceOperations:
         self._hub = hub
         self._coordinator = coordinator
         self._tracer = MessageTracer(hub, config, now)
+        dispatcher.on_forbidden = self._tracer.forbidden
         self._last_number = 0
         dispatcher.register_stream(schema.FOLLOW, self.follow)
 

@@ -30,7 +30,7 @@ from relay.admin.schema.traces import Follow, ReplyShown, StepShown, TraceShown
 from relay.core.auth.dynamic import is_authenticator
 from relay.core.authorization import is_allowed
 from relay.core.observers import MessageObserver
-from relay.errors import LimitExceeded
+from relay.errors import LimitExceeded, RelayError
 from relay.util.redaction import redact, redact_bytes
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -306,6 +306,16 @@ class MessageTracer(MessageObserver):
             if not oldest.is_finished and oldest.last_step_s >= self.now() - TICK_S:
                 break
             self._finish(self._one_way_traces.popleft())
+
+    def forbidden(self, realm: str, message: Message, error: RelayError) -> None:
+        """Trace a message that the admin API has refused without passing it to the core."""
+        if message.kind not in TRACED_KINDS:
+            return
+        trace = self._new_trace(message, "", "", lambda subscriber: subscriber.matches_sender(realm, message, "", ""))
+        if trace is not None:
+            trace.is_origin = True
+            trace.add_step(trace.last_step_s, "refused", str(error))
+            self._finish(trace)
 
     # --- MessageObserver callbacks -------------------------------------------------------------------------------
 

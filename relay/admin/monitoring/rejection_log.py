@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Final, Literal
 from twisted.logger import Logger
 
 from relay.admin.schema.node import RefusalShown
+from relay.core.sessions.internal_session import InternalSession
 from relay.core.sessions.login_claim import NO_CLAIM, LoginClaim
 from relay.util.bounded_table import BoundedTable
 from relay.util.log_throttle import LogThrottle, SecondsClock, suppressed_suffix
 from relay.util.redaction import redact
 from relay.wire import kinds
 from relay.wire._http_hooks import DeniedByHook
+from relay.wire._publish_fields import FROM_BROKER
 from relay.wire.names import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -56,6 +58,10 @@ REVOKED_HINT: Final = (
 )
 WRONG_REALM_TEXT: Final = "but the client asked for"
 WRONG_REALM_HINT: Final = "Correct the realm that the client asks for, or give it credentials for that realm."
+DENY_TEXT: Final = "`deny` rules it out"
+DENY_HINT: Final = "Narrow `deny` in the user's permissions, because it overrides whatever they grant."
+_WRONG_SIGNATURE: Final = re.compile(r"signature is wrong|signed with an unknown key")
+WRONG_SIGNATURE_HINT: Final = "Sign the token with the secret or key that the node has in `auth.jwt`."
 HINTS: Final = {
     "denied": "Grant the user this permission, in the token or in `permissions` of the authenticator in `auth`.",
     "unauthorized": "Send a valid token or password, of a kind that `auth.order` includes. To admit clients that send "
@@ -108,6 +114,8 @@ class RejectionLog:
 
     def request(self, session: Session, message: Message, error: RelayError) -> None:
         """Record a request that was answered with an error."""
+        if isinstance(session, InternalSession) and session.is_for_api and not message.get(FROM_BROKER):
+            return
         name = message.name
         kind = kinds.KINDS.get(message.kind, "")
         if message.kind == kinds.PUSH and message.get(kinds.QUEUE):
@@ -278,11 +286,24 @@ class RejectionLog:
         self._claimed_keys[key] = None
 
 
+def hint_for_api(error: RelayError, *, has_key: bool) -> str:
+    """Suggest how to fix a rejection by the admin API, or return "" if the advice for clients applies."""
+    if error.label == "too_large":
+        return "Send less in one request, or raise `api.request_bytes_max`."
+    if error.label == "denied" and has_key and RESERVED_NAME_TEXT not in str(error):
+        return "Change the key's `role`, `realm` or `names` in `api.keys`, or use another key."
+    return ""
+
+
 def suggest_fix(what: str, label: str, text: str) -> str:
     """Suggest how to fix a rejection, or return "" if there is no general advice."""
     if RESERVED_NAME_TEXT in text:
         return "Choose another name."
+    if DENY_TEXT in text:
+        return DENY_HINT
     if label in ("unauthorized", "unauthenticated", "unavailable"):
+        if _WRONG_SIGNATURE.search(text):
+            return WRONG_SIGNATURE_HINT
         if WRONG_REALM_TEXT in text:
             return WRONG_REALM_HINT
         if _REVOKED.search(text):

@@ -21,6 +21,7 @@ import math
 from collections.abc import AsyncGenerator, Callable, Container, Coroutine
 from contextlib import aclosing
 from functools import cache, partial
+from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
@@ -116,11 +117,12 @@ class RestApi:
         routes = [self._route("GET", "openapi.json", _serve_openapi)] if openapi else []
         for operation in OPERATIONS.values():
             post = partial(self._handle_post, operation)
-            routes.append(self._route("POST", operation.name, post))
+            routes.append(self._route("POST", operation.name, post, operation))
             if operation.is_read_only:
                 routes.append(self._route("GET", operation.name, partial(self._handle_get, operation)))
             if operation.name in SHORTHAND_FIELDS:
-                routes.append(self._route("POST", f"{operation.name}/*", partial(self._handle_shorthand, operation)))
+                shorthand = partial(self._handle_shorthand, operation)
+                routes.append(self._route("POST", f"{operation.name}/*", shorthand, operation))
 
         routes.append(self._route("GET", "application/openapi.json", self._handle_description))
         routes.append(self._route("POST", "login", self._handle_login))
@@ -130,8 +132,14 @@ class RestApi:
         routes.append(self._route("", "*", self._handle_unknown))
         return routes
 
-    def _route(self, method: str, path: str, handler: Handler) -> Route:
-        arguments = method, PREFIX + path, handler, self._limits, problems.from_http_error
+    def _route(self, method: str, path: str, handler: Handler, operation: Operation[Any, Any] | None = None) -> Route:
+        def refuse(error: HttpError) -> Response:
+            # A body that is too large may be refused before its handler has run.
+            if operation is not None and error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+                self._dispatcher.record_refusal(operation, None, None, errors.FrameTooLarge(error.message))
+            return problems.from_http_error(error)
+
+        arguments = method, PREFIX + path, handler, self._limits, refuse
         shortcut = self._shortcuts.get(path)
         return Route(*arguments) if shortcut is None else ShortcutRoute(*arguments, shortcut=shortcut)
 
@@ -193,11 +201,16 @@ class RestApi:
                 return events(_to_events(self.keys.while_valid(caller, replies)))
             reply = await self._dispatcher.execute(operation, read(data), caller)
         except msgspec.ValidationError as error:
-            return problems.from_validation_error(error, operation.request)
+            problem = problems.validation_problem(error, operation.request)
+            self._dispatcher.record_refusal(operation, None, caller, problem.as_bad_body())
+            return problems.to_response(problem)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise HttpError(
-                400, f"the body is not {'MessagePack' if is_msgpack else 'JSON'}: {describe_fault(error)}"
-            ) from None
+            text = f"the body is not {'MessagePack' if is_msgpack else 'JSON'}: {describe_fault(error)}"
+            self._dispatcher.record_refusal(operation, None, caller, errors.BadBody(text))
+            raise HttpError(400, text) from None
+        except HttpError as error:
+            self._dispatcher.record_refusal(operation, None, caller, errors.BadBody(error.message))
+            raise
         except errors.RelayError as error:
             return problems.from_error(error)
 

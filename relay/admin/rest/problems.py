@@ -74,16 +74,20 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     outcome: str = ""
     at: str = ""
 
+    def as_bad_body(self) -> errors.BadBody:
+        """Describe an invalid request for the node's rejections."""
+        return errors.BadBody(f"{self.at}: {self.detail}")
+
 
 def from_http_error(error: HttpError) -> Response:
     """Return the response for an HTTP-level error."""
     problem = Problem(title=_title(error.status), status=int(error.status), detail=error.message)
-    return _response(problem, error.headers)
+    return to_response(problem, error.headers)
 
 
 def from_error(error: errors.RelayError) -> Response:
     """Return the response for a protocol error."""
-    return _response(problem_of(error))
+    return to_response(problem_of(error))
 
 
 def problem_of(error: errors.RelayError) -> Problem:
@@ -100,11 +104,6 @@ def problem_of(error: errors.RelayError) -> Problem:
         outcome=error.outcome,
         at=path,
     )
-
-
-def from_validation_error(error: msgspec.ValidationError, request_type: type[msgspec.Struct]) -> Response:
-    """Return the response for a request that failed validation."""
-    return _response(validation_problem(error, request_type))
 
 
 def validation_problem(error: msgspec.ValidationError, request_type: type[msgspec.Struct]) -> Problem:
@@ -191,6 +190,7 @@ def _title(status: int) -> str:
     return HTTPStatus(status).phrase
 
 
-def _response(problem: Problem, headers: list[tuple[bytes, bytes]] | None = None) -> Response:
+def to_response(problem: Problem, headers: list[tuple[bytes, bytes]] | None = None) -> Response:
+    """Encode a problem for HTTP."""
     body = msgspec.json.encode(problem) + b"\n"
     return Response(body, problem.status, [CONTENT_TYPE, NO_STORE, *(headers or ())])

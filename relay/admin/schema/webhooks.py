@@ -30,16 +30,16 @@ class WebhookShown(Reply, frozen=True, kw_only=True):
     realm: Annotated[str, field(3, "the realm whose events it receives")]
     events: Annotated[tuple[str, ...], field(4, "the event types that it receives")]
     channels: Annotated[tuple[str, ...], field(5, "the channels whose events it receives")]
-    state: Annotated[
-        Literal["up", "down"], field(6, "down: it did not respond, or rejected every event; see `next_at_ms`", "least")
-    ]
+    state: Annotated[Literal["up", "down"], field(6, "down: the latest request failed; see `next_at_ms`", "least")]
     waiting: Annotated[int, field(7, "events waiting to be delivered", "sum")]
     delivered: Annotated[int, field(8, "events delivered since the node started", "sum")]
     failures: Annotated[int, field(9, "failed requests since the node started", "sum")]
     dropped: Annotated[int, field(10, "events dropped because they were too old or too many", "sum")]
-    error: Annotated[str, field(11, "why the last request failed; empty: it succeeded")] = ""
+    error: Annotated[str, field(11, "why a request last failed; empty: none has")] = ""
     error_at_ms: Annotated[int, field(12, "when it failed, Unix time in ms")] = 0
-    taken_at_ms: Annotated[int, field(13, "when it last accepted events, Unix time in ms; 0: never", "most")] = 0
+    taken_at_ms: Annotated[
+        int, field(13, "when it last accepted events, Unix time in ms; 0: not since the node started", "most")
+    ] = 0
     next_at_ms: Annotated[int, field(14, "time of the next retry, Unix time in ms; 0: none is scheduled", "least")] = 0
     nodes: Annotated[tuple[str, ...], NODES] = ()
 

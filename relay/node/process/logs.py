@@ -142,10 +142,10 @@ class LogLevelFilter:
         return level
 
     def __call__(self, event: LogEvent) -> LogLevelConstant:
-        """Return ``PredicateResult.no`` for an event below its logger's level, and otherwise ``maybe``."""
+        """Return ``PredicateResult.no`` for an event below its logger's level, unless it is an audit line."""
         level = event.get("log_level")
         name = event.get("log_namespace") or ""
-        if level is None or level >= self.level(name):
+        if level is None or level >= self.level(name) or event.get("log_is_audit"):
             return PredicateResult.maybe
         # The default level does not hide the records that an application's own ``logging`` set-up asks for.
         if "log_is_requested" in event and not self.is_named(name):

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from click.testing import CliRunner
 from twisted.internet.task import Clock
-from twisted.logger import LogLevel
+from twisted.logger import LogLevel, PredicateResult, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.handlers.drain import DrainOperations
@@ -132,6 +132,13 @@ class LoggerTests(ApiCase):
         self.assertIs(self.levels.level("anything"), LogLevel.error)
         self.json("logger.reset")
         self.assertIs(self.levels.level("anything"), LogLevel.info)
+
+    def test_operators_changes_are_logged_at_every_level(self):
+        with capturedLogs() as events:
+            self.json("logger.set", b'{"level":"error"}')
+            self.json("publish/news", b"1")
+        written = [event["operation"] for event in events if self.levels(event) is not PredicateResult.no]
+        self.assertEqual(written, ["logger.set"])
 
     def test_invalid_level_or_name_is_refused(self):
         for body in (b"{}", b'{"level":"loud"}', b'{"level":"info","logger":"a..b"}', b'{"level":"info","for_s":-1}'):

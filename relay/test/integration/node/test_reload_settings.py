@@ -438,7 +438,7 @@ class FailingListenerTests(NodeCase):
         self.config = self.with_listener(address=f"udp:127.0.0.1:{self.port}", transport="udp")
         service = self.start(self.config)
         client = await connect(reactor, f"udp://127.0.0.1:{self.port}")
-        wanted = self.with_listener(address=f"udp:127.0.0.1:{self.port}", transport="kcp", kcp=Kcp())
+        wanted = self.with_listener(address=f"udp:127.0.0.1:{self.port}", transport="kcp", kcp=Kcp(key=SECRET))
         await self.assert_refused(service, wanted, "in use")
         await client.close()
 

@@ -178,6 +178,15 @@ class ClientTests(SynchronousTestCase):
         self.assertIn("api.request_bytes_max", error.details())
         self.assertEqual(self.publish("a"), 0, "the connection goes on")
 
+    def test_refusals_are_among_the_rejections(self):
+        messages = self.messages
+        for fields in ({"user": "nobody"}, {"name": "a.**"}, {"data": bytes(1_000_001)}):
+            self.assertRaises(grpc.RpcError, self.stub.Call, messages.Call(**{"name": "a"} | fields), timeout=WAIT_S)
+        rows = self.stub.NodeRefusals(messages.AskRefusals(), metadata=READER, timeout=WAIT_S).refusals
+        self.assertLessEqual(
+            {"no_receiver", "bad_body", "too_large"}, {row.error for row in rows if row.kind == "call"}
+        )
+
     def test_idempotency_key(self):
         """A repeated request is stored once."""
         request = self.messages.Push(name="job", queue="mail", text="x", idempotency_key="k1")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
+import msgspec
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -76,6 +77,14 @@ class NodeTests(ApiCase):
         response = self.json("node.figures", method="GET")
         rows = ("received", "messages_in", "messages_out", "bytes_in")
         self.assertEqual([response[column] for column in rows], [[3], [2], [2], [10]])
+
+    def test_remedy_for_a_channel_in_deny_names_it(self):
+        deny = {"publish": ["a"], "subscribe": ["a"]}
+        self.core.permit = msgspec.convert({"publish": ["**"], "subscribe": ["**"], "deny": deny}, Permit)
+        guest = self.core.connect("ann")
+        for kind in (kinds.PUBLISH, kinds.SUBSCRIBE):
+            guest.send(kind, "a")
+        self.assertEqual(["Narrow `deny`" in row.cure for row in self.refusals], [True, True])
 
     def test_refusals_are_grouped_and_bounded(self):
         self.core.permit = Permit(publish=("a",))

@@ -35,6 +35,11 @@ class FailedLoginTests(SynchronousTestCase):
         (row,) = self.rejections
         self.assertNotIn(secret[5:15], f"{lines} {row}")
 
+    def test_remedy_for_a_wrong_signature_names_the_secret(self):
+        signed, _, signature = token("ann").rpartition(".")
+        self.log_in(token=f"{signed}.{'A' * len(signature)}")
+        self.assertIn("secret or key", next(iter(self.rejections)).cure)
+
     def test_devices_behind_one_address_are_told_apart(self):
         self.log_in(user="sensor", device="north", password="wrong")
         self.log_in(user="sensor", device="south", password="wrong")

@@ -34,7 +34,7 @@ class LoginCase(ApiCase):
         self.keys = {}
         self.restart(1, 2, 3)
 
-    def restart(self, *nodes, config=API):
+    def restart(self, *nodes, config=API, **options):
         """Make nodes forget all temporary keys."""
         hub = self.core.hub
         identify = self.credentials.chain.identify_token
@@ -46,6 +46,7 @@ class LoginCase(ApiCase):
                 wall=hub.unix_time,
                 peer_requests=self.requests[node],
                 is_revoked=self.credentials.revocations.is_token_revoked,
+                **options,
             )
 
     def issue(self, caller=OPERATOR, **options):
@@ -98,6 +99,12 @@ class SurvivalTests(LoginCase):
         key = self.issue()
         self.restart(1, 2)
         self.assertEqual(self.status(key), 200)
+
+    def test_node_that_has_not_met_its_peers_yet_does_not_refuse_a_login(self):
+        key = self.issue()
+        self.cluster.partition(1)
+        self.restart(1, is_starting=lambda: True)
+        self.assertEqual(self.status(key), 503)
 
     def test_node_catches_up_after_a_partition(self):
         self.tick(1)

@@ -195,6 +195,27 @@ class ListTests(ApplicationCase):
         self.assertEqual(self.ask("procedure.list").procedures, ())
         self.assertEqual([row.plugin for row in self.ask("procedure.list", plugins=True).procedures], ["shop"] * 4)
 
+    def test_unanswered_calls_are_pending_in_their_own_realm(self):
+        answer = Deferred()
+
+        class Stock:
+            async def count(self):
+                return await answer
+
+        def pending(caller):
+            return [row.pending for row in self.ask("procedure.list", caller, plugins=True).procedures]
+
+        shop = Shop()
+        shop.routes = lambda: [Stock()]
+        self.start(shop)
+        call = Deferred.fromCoroutine(
+            self.service.parts[CoreService].dispatcher.execute_by_name("call", {"name": "stock.count"})
+        )
+        self.assertEqual((pending(ADMIN), pending(TENANT)), ([1], [0]))
+        answer.callback(1)
+        self.wait(call)
+        self.assertEqual(pending(ADMIN), [0])
+
 
 class ErrorSourceTests(ApplicationCase):
     def test_handler(self):
