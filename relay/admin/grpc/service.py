@@ -121,7 +121,7 @@ class GrpcAdminService:
         self, operation: Operation[Any, Any], caller: Caller, error: msgspec.ValidationError
     ) -> status.GrpcError:
         problem = problems.validation_problem(error, operation.request)
-        self._dispatcher.record_refusal(operation, None, caller, problem.as_bad_body())
+        self._dispatcher.record_invalid(operation, caller, problem.at)
         return to_grpc_error(problem)
 
     async def _handle_unary(

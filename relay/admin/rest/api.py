@@ -202,14 +202,14 @@ class RestApi:
             reply = await self._dispatcher.execute(operation, read(data), caller)
         except msgspec.ValidationError as error:
             problem = problems.validation_problem(error, operation.request)
-            self._dispatcher.record_refusal(operation, None, caller, problem.as_bad_body())
+            self._dispatcher.record_invalid(operation, caller, problem.at)
             return problems.to_response(problem)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             text = f"the body is not {'MessagePack' if is_msgpack else 'JSON'}: {describe_fault(error)}"
-            self._dispatcher.record_refusal(operation, None, caller, errors.BadBody(text))
+            self._dispatcher.record_invalid(operation, caller)
             raise HttpError(400, text) from None
-        except HttpError as error:
-            self._dispatcher.record_refusal(operation, None, caller, errors.BadBody(error.message))
+        except HttpError:
+            self._dispatcher.record_invalid(operation, caller)
             raise
         except errors.RelayError as error:
             return problems.from_error(error)

@@ -74,10 +74,6 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     outcome: str = ""
     at: str = ""
 
-    def as_bad_body(self) -> errors.BadBody:
-        """Describe an invalid request for the node's rejections."""
-        return errors.BadBody(f"{self.at}: {self.detail}")
-
 
 def from_http_error(error: HttpError) -> Response:
     """Return the response for an HTTP-level error."""

@@ -91,7 +91,13 @@ class RefusalTests(ApiCase):
     def test_invalid_requests(self):
         self.post("shop", "publish", b'{"chanel": "news"}')
         self.post("shop", "publish/news?text=1")
-        self.assertEqual(self.post("shop", "publish", b"{")[0], [("bad_body", "", "key shop", 1)] * 3)
+        self.assertEqual(self.post("shop", "publish", b"{")[0], [("bad_body", "", "key shop", 3)])
+
+    def test_invalid_request_is_not_quoted(self):
+        self.post("shop", "publish", b'{"hunter2": 1}')
+        self.post("shop", "publish", b'{"channel": "news", "codec": "hunter2"}')
+        self.assertNotIn("hunter2", str(list(self.rejections)))
+        self.assertIn("the field codec", next(iter(self.rejections)).text)
 
     def test_tenant_cannot_write_to_the_pages_of_another_realm(self):
         _, traces = self.post("tenant", "publish", b'{"channel": "news", "realm": "default"}')
