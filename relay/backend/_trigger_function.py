@@ -17,6 +17,7 @@ The text is a template for PostgreSQL's ``format``, whose arguments are known on
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from relay.backend._quoting import quote_literal, quote_name
@@ -75,10 +76,10 @@ _SEGMENT: Final = r"""
 # The last line skips the names that are too long or null, to which nobody could subscribe. OFFSET 0 keeps the planner
 # from moving that check, and with it the escaping, ahead of DISTINCT, where it would run for each row.
 _ANNOUNCEMENTS_BEFORE_VALUES: Final = """(method, payload, partition)
-    SELECT 'publish', json_object(ARRAY['channel', channel, 'text', 'changed']), random() * -{spread} - 1
-    FROM (SELECT {name} AS channel FROM (SELECT DISTINCT * FROM ("""
+    SELECT 'publish', json_object(ARRAY['channel', channel, 'text', 'changed'{realm_field}]), random() * -{spread} - 1
+    FROM (SELECT {name} AS channel, {realm} AS realm FROM (SELECT DISTINCT * FROM ("""
 _ANNOUNCEMENTS_AFTER_VALUES: Final = f""") AS every) AS each_once OFFSET 0) AS channels
-    WHERE octet_length(channel) <= {NAME_BYTES_MAX}"""
+    WHERE octet_length(channel) <= {NAME_BYTES_MAX} AND realm IS NOT NULL"""
 
 _BODY: Final = """
 DECLARE
@@ -210,11 +211,15 @@ _JOIN_COLUMN: Final = """
 
 
 class TriggerFunction:
-    """The function that announces changes on ``channel``, which consists of ``texts`` with ``columns`` between them."""
+    """The function that announces changes on ``channel``, which consists of ``texts`` with ``columns`` between them.
 
-    def __init__(self, channel: str, texts: list[str], columns: list[str]) -> None:
+    The remaining ``columns`` stand between the ``realm_texts``. Without those, an announcement names no realm.
+    """
+
+    def __init__(self, channel: str, texts: list[str], realm_texts: list[str], columns: list[str]) -> None:
         self._channel = channel
         self._texts = texts
+        self._realm_texts = realm_texts
         self._columns = columns
 
     def body_template(self, *, is_partitioned: bool) -> str:
@@ -282,10 +287,23 @@ class TriggerFunction:
         return f"INSERT INTO %1$s {self._before_values()}{values_query}{_ANNOUNCEMENTS_AFTER_VALUES}"
 
     def _before_values(self) -> str:
-        parts = [quote_literal(self._texts[0])]
-        for number, text in enumerate(self._texts[1:], 1):
-            parts += [_SEGMENT.format(value=f"value{number}", needs_escape=_NEEDS_ESCAPE), quote_literal(text)]
-        return _ANNOUNCEMENTS_BEFORE_VALUES.format(name=" || ".join(parts), spread=PARTITIONS - 1)
+        values = (f"value{number}" for number in range(1, len(self._columns) + 1))
+        segments = (_SEGMENT.format(value=value, needs_escape=_NEEDS_ESCAPE) for value in values)
+        name = _concatenate(self._texts, segments)
+        # A realm is not escaped, or it would differ from that of the tenant's tokens. The node refuses an invalid one.
+        realm = _concatenate(self._realm_texts or [""], values)
+        realm_field = ", 'realm', realm" if self._realm_texts else ""
+        return _ANNOUNCEMENTS_BEFORE_VALUES.format(
+            name=name, realm=realm, realm_field=realm_field, spread=PARTITIONS - 1
+        )
+
+
+def _concatenate(texts: list[str], values: Iterator[str]) -> str:
+    """Return an expression for ``texts`` with the next of ``values`` between each two."""
+    parts = [quote_literal(texts[0]) + "::text"]
+    for text in texts[1:]:
+        parts += [next(values), quote_literal(text)]
+    return " || ".join(parts)
 
 
 def _all(conditions: list[str]) -> str:

@@ -8,7 +8,8 @@ names, and not for replicated rows. So an ordinary table has them for its usual 
 the role ``replica``. A partitioned table, a partition and a table that inherits have the row trigger for all writers.
 
 The function's name consists of three hashes: of the channel, of the channel without its columns, and of the table's
-name. The names of its triggers and markers add a suffix. ``_trigger_function`` explains the markers.
+name. A realm counts as a part of the channel. The names of its triggers and markers add a suffix.
+``_trigger_function`` explains the markers.
 """
 
 from __future__ import annotations
@@ -278,17 +279,23 @@ _TRY_OUTBOX: Final = """
 
 
 class Trigger:
-    """The triggers that announce the changes of ``table`` on ``channel``. ``outbox`` is a table's quoted name."""
+    """The triggers that announce the changes of ``table`` on ``channel``. ``outbox`` is a table's quoted name.
 
-    def __init__(self, table: str, channel: str, outbox: str) -> None:
+    Args:
+        realm_parts: Literal texts with the names of columns between them, or nothing for the source's realm.
+    """
+
+    def __init__(self, table: str, channel: str, realm_parts: list[str], outbox: str) -> None:
         self._table = _quote_table(table)
         self._outbox = outbox
-        texts, self._columns = _parse_channel(channel)
-        self._function = TriggerFunction(channel, texts, self._columns)
+        texts, channel_columns = _parse_channel(channel)
+        realm_texts = realm_parts[::2]
+        self._columns = channel_columns + realm_parts[1::2]
+        self._function = TriggerFunction(channel, texts, realm_texts, self._columns)
         # PostgreSQL cuts names at 63 bytes. The outbox's schema is left out, because naming it is optional.
         outbox_table = outbox.rpartition(".")[2]
-        self._prefix = f"relay_announce_{_hash(f'{outbox_table} {channel}')[:16]}_"
-        self._shape = _hash(f"{outbox_table} {'{}'.join(texts)}")[:8]
+        self._prefix = f"relay_announce_{_hash(f'{outbox_table} {channel}', *realm_parts)[:16]}_"
+        self._shape = _hash(f"{outbox_table} {'{}'.join(texts)}", *realm_texts)[:8]
 
     def create_statement(self) -> str:
         """Return a statement that creates the triggers, or replaces them, or fails with the reason why it cannot."""
@@ -328,17 +335,29 @@ class Trigger:
         return "DO " + quote_literal(f"{start}{''.join(steps)}END")
 
 
-def _hash(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()
+def _hash(*texts: str) -> str:
+    return hashlib.sha256("\0".join(texts).encode()).hexdigest()
+
+
+def parse_realm(realm: str) -> list[str]:
+    """Return the literal texts of a realm such as ``{company}``, alternating with the columns between them."""
+    parts = _split_at_columns(realm)
+    check_name("x".join(parts[::2]))
+    return parts
+
+
+def _split_at_columns(template: str) -> list[str]:
+    parts = _COLUMN.split(template)
+    if any("{" in text or "}" in text for text in parts[::2]):
+        raise BadName(f"in {template!r}, each pair of braces must hold a column's name, as in 'board.{{board_id}}'")
+    return parts
 
 
 def _parse_channel(channel: str) -> tuple[list[str], list[str]]:
     """Return the literal texts of a channel such as ``board.{board_id}``, and the columns between them."""
-    parts = _COLUMN.split(channel)
+    parts = _split_at_columns(channel)
     texts, columns = parts[::2], parts[1::2]
     shortest_name = "".join(texts)
-    if "{" in shortest_name or "}" in shortest_name:
-        raise BadName(f"in {channel!r}, each pair of braces must hold a column's name, as in 'board.{{board_id}}'")
     if columns and "." not in texts[0]:
         raise BadName(
             f"the first segment of {channel!r} must not name a column, or a writer could choose any channel; "

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import copy
 import re
 import secrets
 import time
 from collections.abc import Awaitable
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from relay.backend import _options
 from relay.backend._drivers import execute
 from relay.backend._http import encode_request
 from relay.backend._operations import body_field, enqueue_fields, job_body_field
-from relay.backend._triggers import Trigger
+from relay.backend._triggers import Trigger, parse_realm
 from relay.errors import BadBody, BadName, ConfigError
 from relay.wire.job_tracking import FIRST_TICKET, JobHandle, create_key, with_tracking
 from relay.wire.names import check_name, check_pattern, is_pattern
@@ -42,6 +43,9 @@ class Outbox:
         connection: ``django.db.connection``, a session or connection of SQLAlchemy, or a connection of psycopg or
             asyncpg.
         table: The source's ``topic`` in the node's configuration.
+
+    Attributes:
+        realm_name: The name that was given to ``realm``, or "".
     """
 
     def __init__(self, connection: Any, table: str = "relay_outbox") -> None:
@@ -49,12 +53,25 @@ class Outbox:
             raise ConfigError(f"table: expected TABLE or SCHEMA.TABLE, not {table!r}")
         self._connection = connection
         self._table = ".".join(f'"{name}"' for name in table.split("."))
+        self.realm_name = ""
+
+    def realm(self, name: str) -> Self:
+        """Return an outbox on the same connection and table, whose rows and triggers are all for the realm ``name``.
+
+        The source needs ``realm: "*"``, unless that is its own realm.
+        """
+        if not isinstance(name, str):
+            raise ConfigError(f"realm: expected a string, not {name!r}; convert a numeric ID with str()")
+        check_name(name)
+        outbox = copy.copy(self)
+        outbox.realm_name = name
+        return outbox
 
     def create_table(self) -> Any:
         """Create the table, for example in a migration. Creating it again is harmless."""
         return execute(self._connection, _CREATE_TABLE.format(table=self._table))
 
-    def create_trigger(self, table: str, channel: str) -> Any:
+    def create_trigger(self, table: str, channel: str, *, realm: str | None = None) -> Any:
         """Publish the text ``changed`` whenever a statement changes rows of ``table``, for example in a migration.
 
         Each statement announces the channels of its old and new rows, also if it is a ``TRUNCATE``, names a partition
@@ -72,15 +89,23 @@ class Outbox:
             table: ``TABLE`` or ``SCHEMA.TABLE``, without quotes.
             channel: The channel's name, in which braces name columns, as in ``board.{board_id}``. The first segment
                 cannot name one.
+            realm: The channel's realm, in which braces name columns too, as in ``{company}``. These values are not
+                escaped. The source needs ``realm: "*"``.
         """
-        return execute(self._connection, Trigger(table, channel, self._table).create_statement())
+        return execute(self._connection, self._trigger(table, channel, realm).create_statement())
 
-    def drop_trigger(self, table: str, channel: str) -> Any:
+    def drop_trigger(self, table: str, channel: str, *, realm: str | None = None) -> Any:
         """Remove the trigger that ``create_trigger`` has created with these arguments, if there is one.
 
         A column that has been renamed since can be given with either name.
         """
-        return execute(self._connection, Trigger(table, channel, self._table).drop_statement())
+        return execute(self._connection, self._trigger(table, channel, realm).drop_statement())
+
+    def _trigger(self, table: str, channel: str, realm: str | None) -> Trigger:
+        if realm is not None and self.realm_name:
+            raise ConfigError("realm: this outbox is for one realm already; use Outbox(connection) without .realm()")
+        own_parts = [self.realm_name] if self.realm_name else []
+        return Trigger(table, channel, own_parts if realm is None else parse_realm(realm), self._table)
 
     def publish(self, channel: str, value: Any, *, partition: int = 0, **options: Any) -> Any:
         """Publish a message to a channel's subscribers."""
@@ -159,6 +184,8 @@ class Outbox:
         return self._insert("remove_from_channel", 0, **fields)
 
     def _insert(self, method: str, partition: int, /, **fields: Any) -> Awaitable[None] | None:
+        if self.realm_name:
+            fields["realm"] = self.realm_name
         payload = encode_request(fields).decode()
         template = f"INSERT INTO {self._table} {_VALUES}"
         return execute(self._connection, template, method=method, payload=payload, partition=partition)

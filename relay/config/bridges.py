@@ -59,7 +59,9 @@ class Route(Section, frozen=True, kw_only=True):
             description="name under which positions and pending messages are stored; unique among all sources and sinks"
         ),
     ]
-    realm: Annotated[Name, Meta(description="realm on relay's side")] = "default"
+    realm: Annotated[
+        Name, Meta(description="realm on relay's side; for a PostgreSQL source, `*` lets each row name its own")
+    ] = "default"
     exchange: Annotated[
         str, Meta(description="RabbitMQ: exchange for which `topic` is a routing key; empty: `topic` names a queue")
     ] = ""

@@ -186,10 +186,15 @@ URGENT_METHODS: Final = REVOCATION_METHODS | {"cancel_job"}
 
 
 class Destination(NamedTuple):
-    """What a row acts on. It is a ``transaction`` only for a row that waits for a revocation."""
+    """What a row acts on. It is a ``transaction`` only for a row that waits for a revocation.
+
+    Attributes:
+        realm: The row's realm, which the source adds. A transaction has none.
+    """
 
     kind: Literal["channel", "queue", "inbox", "user", "job", "realm", "transaction"]
     name: str = ""
+    realm: str = ""
 
 
 class RowTargets(NamedTuple):
@@ -206,7 +211,7 @@ class RowTargets(NamedTuple):
 
 
 class RowExecutor(Protocol):
-    """Executes the rows of a PostgreSQL outbox."""
+    """Executes the rows of a PostgreSQL outbox that are for one realm."""
 
     def parse(self, method: str, payload: str, key: str) -> Sequence[RowCommand]:
         """Convert a row to commands, as a ``RowParser`` does."""
@@ -225,6 +230,16 @@ class RowExecutor(Protocol):
 
     def start(self, commands: Sequence[RowCommand]) -> Sequence[CommandOutcome | Deferred[CommandOutcome]]:
         """Start the first command, and as many more as cannot overtake one that fails. Return their outcomes."""
+
+
+class RowExecutors(Protocol):
+    """Chooses the executor for each row of a PostgreSQL outbox."""
+
+    def realm_of(self, payload: str) -> str:
+        """Return the realm that a row is for, which need not be valid or allowed."""
+
+    def in_realm(self, realm: str) -> RowExecutor:
+        """Return the executor for a realm's rows. Raises ``RelayError`` unless ``realm`` is a name."""
 
 
 @attrs.frozen

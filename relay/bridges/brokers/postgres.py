@@ -55,13 +55,14 @@ _CREATE_DEAD_TABLE: Final = """
 """
 
 
-class OutboxRow(msgspec.Struct, frozen=True, gc=False):
+class OutboxRow(msgspec.Struct, gc=False):
     """A request that an application has committed.
 
     Attributes:
         key: The IDs of the row and of its transaction, and the time at which that began. Unlike ``id``, it stays unique
             if the sequence is restarted, or the database is restored.
         age_s: How long ago its transaction began, or 0 if the table does not say.
+        realm: The realm that it is for. The source takes this from the payload.
     """
 
     id: int
@@ -70,6 +71,12 @@ class OutboxRow(msgspec.Struct, frozen=True, gc=False):
     method: str
     payload: str
     age_s: float = 0.0
+    realm: str = ""
+
+    @property
+    def lane(self) -> tuple[str, int]:
+        """Its realm and partition, within which rows keep their order."""
+        return self.realm, self.partition
 
     @property
     def transaction(self) -> str:

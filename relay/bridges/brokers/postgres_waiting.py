@@ -2,9 +2,9 @@
 
     obstacle: a destination that has refused a row ─▶ the lanes whose first row waits for it ─▶ their rows, by ID
 
-A *lane* is a sequence of rows that keep their order: a partition, or in partition 0 the rows for one destination. When
-an obstacle's retry is due, one of its rows is tried. Each success doubles that number, so the work depends on the
-number of obstacles, and not on that of the rows.
+A *lane* is a sequence of rows that keep their order: a realm's partition, or in partition 0 the rows for one
+destination. When an obstacle's retry is due, one of its rows is tried. Each success doubles that number, so the work
+depends on the number of obstacles, and not on that of the rows.
 
 The rows stay in the table, which relay may not update. New rows are read after ``last_id``, and all rows up to that ID
 are known here. A transaction that commits late adds rows among them, which ``reconcile`` finds.
@@ -22,8 +22,10 @@ import attrs
 
 from relay.bridges.brokers.interfaces import Destination, RowTargets
 
-type LaneKey = int | Destination | tuple[int]
-"""A partition, a destination in partition 0, or the ID of an urgent row, which has a lane of its own."""
+type LaneKey = tuple[str, int] | Destination | tuple[int]
+"""A realm and partition, a destination in partition 0, or the ID of an urgent row, which has a lane of its own."""
+type JobKey = tuple[str, str]
+"""The realm of a tracked job, and the digest of its handle."""
 
 WAITING_ROWS_MAX: Final = 1_000_000
 """No further rows are read while this many wait."""
@@ -58,6 +60,7 @@ class _Lane:
 @attrs.frozen
 class _Row:
     lane: LaneKey
+    realm: str
     channels: tuple[str, ...]
     job: str
     revokes_in: str
@@ -70,8 +73,8 @@ class WaitingRows:
         last_id: The ID after which new rows are read, or None if no row waits.
         late_ids: The rows up to ``last_id`` that have not been tried yet.
         id_sum: The sum of the IDs of the waiting rows.
-        channels: The number of waiting publications for each channel.
-        row_by_job: The waiting rows of tracked jobs, by the digest of their handle.
+        channels: The number of waiting publications, by realm and channel.
+        row_by_job: The waiting rows of tracked jobs.
     """
 
     def __init__(self, backoff_s: Callable[[int], float]) -> None:
@@ -79,8 +82,8 @@ class WaitingRows:
         self.last_id: int | None = None
         self.late_ids: set[int] = set()
         self.id_sum = 0
-        self.channels: Counter[str] = Counter()
-        self.row_by_job: dict[str, int] = {}
+        self.channels: dict[str, Counter[str]] = {}
+        self.row_by_job: dict[JobKey, int] = {}
         self.obstacles: dict[Destination, Obstacle] = {}
         self._rows: dict[int, _Row] = {}
         self._lanes: dict[LaneKey, _Lane] = {}
@@ -132,7 +135,7 @@ class WaitingRows:
                 former.rows_to_try += 1  # The row has got past it.
         if known is None or known.lane != lane_key:
             self._remove(row_id)
-            self._insert(row_id, _Row(lane_key, targets.channels, targets.job, revokes_in))
+            self._insert(row_id, _Row(lane_key, targets.destination.realm, targets.channels, targets.job, revokes_in))
             if lane_key not in self._lanes:
                 assert obstacle is not None
                 self._lanes[lane_key] = _Lane(obstacle)
@@ -233,9 +236,9 @@ class WaitingRows:
         self.late_ids.discard(row_id)
         self.id_sum += row_id
         if row.channels:
-            self.channels.update(row.channels)
+            self.channels.setdefault(row.realm, Counter()).update(row.channels)
         if row.job:
-            self.row_by_job[row.job] = row_id
+            self.row_by_job[row.realm, row.job] = row_id
         if row.revokes_in:
             self._revocations_by_transaction.setdefault(row.revokes_in, set()).add(row_id)
 
@@ -245,11 +248,14 @@ class WaitingRows:
             return
         self.id_sum -= row_id
         for channel in row.channels:
-            self.channels[channel] -= 1
-            if not self.channels[channel]:
-                del self.channels[channel]
-        if self.row_by_job.get(row.job) == row_id:
-            del self.row_by_job[row.job]
+            counts = self.channels[row.realm]
+            counts[channel] -= 1
+            if not counts[channel]:
+                del counts[channel]
+            if not counts:
+                del self.channels[row.realm]
+        if self.row_by_job.get((row.realm, row.job)) == row_id:
+            del self.row_by_job[row.realm, row.job]
         if row.revokes_in:
             revocations = self._revocations_by_transaction[row.revokes_in]
             revocations.remove(row_id)

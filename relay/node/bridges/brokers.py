@@ -34,7 +34,7 @@ from relay.core.queues.registry import SINKS
 from relay.interfaces.problems import Problem
 from relay.node.bridges._route_states import describe_routes
 from relay.node.bridges.broker_metrics import BrokerCollector
-from relay.node.bridges.outbox_rows import create_executor
+from relay.node.bridges.outbox_rows import OutboxExecutors
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
@@ -114,10 +114,10 @@ class BridgeService(NodeService):
         payload_chars_max = self._node.config.api.request_bytes_max
         for source in bridge.sources:
             params = self._connection_params(bridge, source)
-            executor = create_executor(self._node, source)
+            executors = OutboxExecutors(self._node, source)
             progress = self._core.hub.outbox_progress
             report = partial(progress.report, source.realm, source.name)
-            service = PostgresSource(source, params, bridge, executor, payload_chars_max, report)
+            service = PostgresSource(source, params, bridge, executors, payload_chars_max, report)
             progress.expect(source.realm, source.name, service.has_no_row_for)
             self._sources.append(service)
 

@@ -19,7 +19,7 @@ from relay.config.webhooks import OccurrenceName
 from relay.errors import RelayError
 from relay.node.checks.common import MissingResource, errors_from
 from relay.util.extras import install_hint
-from relay.wire.names import check_name, check_pattern, refuse_own
+from relay.wire.names import EVERY_REALM, check_name, check_pattern, refuse_own
 
 BROKERS_BY_SETTING: Final = {
     "virtual_host": ("rabbitmq",),
@@ -143,6 +143,8 @@ def _check_route(path: str, route: Route, kind: str) -> Iterator[str]:
         yield f"{path}.retry_s_min: {route.retry_s_min} is more than retry_s_max, which is {route.retry_s_max}"
 
     checks: dict[str, Callable[[str], object]] = {"realm": check_name}
+    if kind == "postgres" and isinstance(route, Source) and route.format == "relay" and route.realm == EVERY_REALM:
+        del checks["realm"]  # Only these rows name their realm.
     if isinstance(route, Source):
         exclusive_settings = ("channel", "queue", "user")
         checks |= dict.fromkeys(

@@ -573,6 +573,61 @@ class UnsupportedTests(TriggerTestCase):
         self.assert_unsupported("has a cast to text of its own", "card", "board.{temper}")
 
 
+class RealmTests(TriggerTestCase):
+    def setUp(self):
+        super().setUp()
+        self.execute("UPDATE card SET label = 'acme.com'")
+        self.outbox.create_trigger("card", BOARD, realm="{label}")
+
+    def announced(self):
+        return sorted(self.execute("SELECT payload ->> 'realm', payload ->> 'channel' FROM relay_outbox"), key=str)
+
+    def test_realm_is_the_columns_value(self):
+        self.assertEqual(self.announced_by("TRUNCATE card"), [("acme.com", "board.1"), ("acme.com", "board.2")])
+
+    def test_move_is_announced_in_both_realms(self):
+        for role, label in (("origin", "acme.com"), ("replica", "origin")):
+            self.execute(f"SET session_replication_role = {role}")
+            announced = self.announced_by("UPDATE card SET label = %s WHERE board_id = 1", role)
+            self.assertCountEqual(announced, [(label, "board.1"), (role, "board.1")])
+
+    def test_row_without_a_realm_is_skipped(self):
+        self.assertEqual(self.announced_by("INSERT INTO card VALUES (3)"), [])
+
+    def test_empty_realm_is_not_left_out(self):
+        self.assertEqual(self.announced_by("INSERT INTO card VALUES (3, '')"), [("", "board.3")])
+
+    def test_column_can_be_renamed(self):
+        self.execute("ALTER TABLE card RENAME label TO company")
+        self.assertEqual(self.announced_by("INSERT INTO card VALUES (3, 'acme')"), [("acme", "board.3")])
+        self.outbox.drop_trigger("card", BOARD, realm="{company}")
+        self.assertEqual(self.execute(RELAYS_OBJECTS).fetchall(), [])
+
+    def test_each_realm_has_its_own_trigger(self):
+        self.outbox.create_trigger("card", BOARD)
+        self.outbox.create_trigger("card", BOARD, realm="voter-{votes}")
+        self.outbox.realm("{odd}").create_trigger("card", BOARD)
+        self.outbox.drop_trigger("card", BOARD, realm="{label}")
+        realms = [realm for realm, _ in self.announced_by("INSERT INTO card VALUES (3, 'acme', 7)")]
+        self.assertCountEqual(realms, [None, "voter-7", "{odd}"])
+
+    def test_channel_without_columns(self):
+        self.outbox.drop_trigger("card", BOARD, realm="{label}")
+        self.outbox.create_trigger("card", "cards", realm="{board_id}")
+        self.assertEqual(self.announced_by("TRUNCATE card"), [("1", "cards"), ("2", "cards")])
+
+    def test_no_realm_stands_for_all(self):
+        for realm in ("*", ""):
+            self.assertRaises(BadName, self.outbox.create_trigger, "card", BOARD, realm=realm)
+            self.assertRaises(BadName, self.outbox.realm, realm)
+
+    def test_numeric_realm(self):
+        self.assertRaises(ConfigError, self.outbox.realm, 7)
+
+    def test_outbox_of_one_realm_names_no_other(self):
+        self.assertRaises(ConfigError, self.outbox.realm("acme").create_trigger, "card", BOARD, realm="{label}")
+
+
 class EarlierReleaseTests(TriggerTestCase):
     """The table has the trigger that relay 1.1.0 has created for ``BOARD``."""
 

@@ -35,17 +35,23 @@ def shared_database():
 
 
 class Destinations:
-    """An executor for rows whose payload is a destination's name and a value."""
+    """An executor for rows whose payload is a destination's name, a value and a realm."""
 
     def __init__(self):
         self.errors = {}
         self.delivered = []
         self.work = Counter()
 
+    def realm_of(self, payload):
+        return json.loads(payload)[2]
+
+    def in_realm(self, realm):
+        return self
+
     def parse(self, method, payload, key):
         self.work["read"] += 1
-        name, value = json.loads(payload)
-        return [(Destination(KINDS[method], name), value)]
+        name, value, realm = json.loads(payload)
+        return [(Destination(KINDS[method], name), (value, realm))]
 
     def parse_urgent(self, method, payload, age_s, is_waiting):
         return self.parse(method, payload, "")
@@ -55,9 +61,9 @@ class Destinations:
         return RowTargets(destination, (destination.name,) if destination.kind == "channel" else ())
 
     def start(self, commands):
-        destination, value = commands[0]
+        destination, (value, realm) = commands[0]
         self.work["tried"] += 1
-        error = self.errors.get(destination.name)
+        error = self.errors.get(destination.name if realm == "default" else (realm, destination.name))
         if error is None:
             self.delivered.append(value)
         return [error]
@@ -85,8 +91,8 @@ class WaitingTestCase(TestCase):
         self.addCleanup(connection.close)
         return connection
 
-    def write(self, method, name, value, partition=0, connection=None):
-        (connection or self.connection).execute(INSERT, (method, json.dumps([name, value]), partition))
+    def write(self, method, name, value, partition=0, connection=None, realm="default"):
+        (connection or self.connection).execute(INSERT, (method, json.dumps([name, value, realm]), partition))
 
     async def until(self, condition):
         await until_twisted(reactor, condition)
@@ -98,7 +104,7 @@ class WaitingTestCase(TestCase):
         self.assertEqual(self.destinations.delivered, list(values))
 
     async def settle(self):
-        while not await self.source.has_no_row_for("any job"):
+        while not await self.source.has_no_row_for(("default", "any job")):
             await deferLater(reactor, 0.01)
 
 
@@ -115,6 +121,18 @@ class OrderTests(WaitingTestCase):
             await self.expect(2, 4)
             self.errors.clear()
             await self.expect(2, 4, 1, 3)
+
+    async def test_waiting_row_holds_up_no_other_realm(self):
+        for error in (Full(), Unavailable()):
+            for partition in (0, 7):
+                self.destinations.delivered.clear()
+                self.errors["acme", "jobs"] = error
+                for value, realm in enumerate(("acme", "globex", "acme", "default")):
+                    self.write("enqueue", "jobs", value, partition, realm=realm)
+                    await self.settle()
+                await self.expect(1, 3)
+                self.errors.clear()
+                await self.expect(1, 3, 0, 2)
 
     async def test_new_row_does_not_overtake_those_for_its_destination(self):
         self.errors["ann"] = Full()
@@ -210,9 +228,9 @@ class ReportTests(WaitingTestCase):
         self.errors["jobs"] = Full()
         self.write("enqueue", "jobs", 1, partition=7)
         self.write("publish", "news", 2, partition=7)
-        await self.until(lambda: self.reports[-1:] == [Delays(channels=frozenset({"news"}))])
+        await self.until(lambda: self.reports[-1:] == [{"default": Delays(channels=frozenset({"news"}))}])
         self.errors.clear()
-        await self.until(lambda: self.reports[-1] == Delays())
+        await self.until(lambda: self.reports[-1] == {})
 
     async def test_recent_row_is_no_problem(self):
         self.patch(postgres_source, "OLD_ROW_S", 3600)
@@ -242,7 +260,7 @@ class WorkTests(WaitingTestCase):
         self.errors["jobs"] = Full()
         self.connection.execute("""
             INSERT INTO relay_outbox (method, payload, partition)
-            SELECT 'enqueue', '["jobs", 0]', n * (n % 2) FROM generate_series(1, 100000) AS n
+            SELECT 'enqueue', '["jobs", 0, "default"]', n * (n % 2) FROM generate_series(1, 100000) AS n
         """)
         await self.until(lambda: self.source.counts.waiting == 100_000)
         await self.expect()

@@ -98,8 +98,9 @@ class PoolerTests(TableTestCase):
             start=lambda commands: commands[:1],
             targets_of=lambda commands: RowTargets(Destination("channel", "news")),
         )
+        executors = SimpleNamespace(realm_of=lambda payload: "default", in_realm=lambda realm: executor)
         params = ConnectionParams(reactor, bridge, "app", "node")
-        source = PostgresSource(config, params, bridge, executor, PAYLOAD_CHARS_MAX, lambda delays: None)
+        source = PostgresSource(config, params, bridge, executors, PAYLOAD_CHARS_MAX, lambda delays: None)
         self.outbox.publish("news", 1)
         source.startService()
         self.addCleanup(source.stopService)

@@ -572,6 +572,7 @@ class CheckTests(SynchronousTestCase):
             ({"sources": [source | {"queue": "{key"}]}, "unmatched brace"),
             ({"sources": [source | {"queue": "$inbox.{key}"}]}, "reserved"),
             ({"sources": [source | {"dead_topic": "t"}]}, "must differ from the source's topic"),
+            ({"sources": [source | {"realm": "*"}]}, "realm: '*' is a pattern"),
             ({"sinks": [sink | {"exchange": "x"}]}, "exchange: applies only to rabbitmq, not to kafka"),
             ({"sinks": [{"name": "a", "events": {"born": "t"}}]}, "'born' is not one of"),
             ({"sinks": [sink], "servers": ["nowhere"]}, "servers[0]: expected HOST:PORT"),

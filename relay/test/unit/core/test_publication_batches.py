@@ -69,7 +69,7 @@ class Node:
         self.refusals = []
         core.hub.on_refused = lambda session, message, error: self.refusals.append(error.label)
         service = SimpleNamespace(hub=core.hub, router=core.router, dispatcher=AdminDispatcher(core.clock))
-        self.executor = OutboxExecutor(service, CALLER, parser=lambda method, requests, key: requests)
+        self.executor = OutboxExecutor(service, None, CALLER, parser=lambda method, requests, key: requests)
         self.subscriber = core.connect("ann")
         self.subscriber.send(kinds.SUBSCRIBE, "**")
         self.audit = []
