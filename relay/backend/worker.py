@@ -14,24 +14,25 @@ import logging
 import sys
 import weakref
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from relay.backend._all_realms import WARNING_INTERVAL_S, AllRealms
 from relay.backend._signals import is_sigterm_taken, stopping_on_signals
 from relay.backend._threads import FreshThreads, PooledThreads
 from relay.backend.api import Backend
 from relay.backend.async_api import AsyncBackend
-from relay.errors import ConfigError, RelayError
+from relay.errors import ConfigError, DeadlineExceeded, RelayError
 from relay.util.decimal_context import call_with_own_decimal_context
 from relay.util.error_text import format_message
 from relay.util.retired_arguments import check_retired_argument
 from relay.wire.bodies import body_of, decode_body
 from relay.wire.job_tracking import FailJob, JobInterrupted, RetryJob
-from relay.wire.names import check_name
+from relay.wire.names import EVERY_REALM, check_name
 
 if TYPE_CHECKING:
     from relay.client import Changed, Client, Consumption, Delivery
@@ -39,7 +40,8 @@ if TYPE_CHECKING:
     from relay.client.job_results import JobResults
 
 _POLL_S: Final = 0.05
-_WARNING_INTERVAL_S: Final = 60.0
+_EMPTY_VISIT_S: Final = 0.25
+"""How long a worker for all realms waits for the job that it was sent to, which another worker may have taken."""
 _LOOP_ERRORS: Final = ("Event loop is closed", "attached to a different loop", "bound to a different event loop")
 """asyncio has no exception class for these."""
 _LOOP_ADVICE: Final = "run() gives each job a new event loop; to share clients, use asyncio.run(worker.serve())"
@@ -57,6 +59,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         offset: The message's number in the queue. It stays the same on a retry.
         deliveries: How many times the job has been delivered, including this time.
         metadata: The sender's metadata.
+        realm: The realm in which the job was enqueued.
     """
 
     value: Any
@@ -64,6 +67,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     offset: int = 0
     deliveries: int = 1
     metadata: Mapping[str, str] = {}
+    realm: str = "default"
 
     @property
     def interruption(self) -> str:
@@ -174,7 +178,8 @@ class Worker:
     database connections are closed after each job.
 
     Args:
-        backend: Signs the worker's tokens, so it needs a ``secret``.
+        backend: Signs the worker's tokens, so it needs a ``secret``. The worker works in its realm. With
+            ``backend.realm("*")``, it serves all realms in turn, which needs an API key with ``realm: "*"``.
         urls: The nodes' client addresses, as further positional arguments. The default is the WebSocket at ``/ws``
             below each of the back end's URLs.
         user: The worker's user name. Choose one that none of your users can have.
@@ -193,6 +198,8 @@ class Worker:
     ) -> None:
         if "urls" in settings:
             raise ConfigError("give the URLs as positional arguments: Worker(backend, url, other_url)")
+        if "token" in settings and backend.realm_name == EVERY_REALM:
+            raise ConfigError("token: no token is for all realms; omit it, and give the back end a secret")
 
         self._backend = backend
         self._urls = urls
@@ -200,10 +207,11 @@ class Worker:
         self._shutdown_s = shutdown_s
         self._settings = settings
         self._registrations: dict[str, _Registration] = {}
-        self._consumers: list[Consumption] = []
+        self._consumers: set[Consumption] = set()
+        self._all_realms: AllRealms | None = None
         self._running_count = 0
         self._is_stopping = False
-        self._error: RelayError | None = None
+        self._error: BaseException | None = None
 
     def job[Handler: Callable[[Job], object]](
         self,
@@ -274,37 +282,65 @@ class Worker:
         """Make the worker take no more jobs, and end when the running ones have finished. Any thread may call this."""
         self._is_stopping = True
 
-    def _sign_token(self) -> str:
-        return self._backend.token(self._user, permissions={"consume": list(self._registrations)})
+    def _sign_token(self, realm: str) -> str:
+        backend = self._backend.realm(realm) if realm else self._backend
+        return backend.token(self._user, permissions={"consume": list(self._registrations)})
 
     async def _serve(self, shares_loop: bool) -> None:
         if not self._registrations:
             raise ConfigError("the worker has no handlers; register one with @worker.job(QUEUE)")
+        # A worker for all realms logs in once too, so that a wrong secret fails now, and not with each tenant's job.
+        serves_all_realms = self._backend.realm_name == EVERY_REALM
+        first_realm = "default" if serves_all_realms else self._backend.realm_name
         if "token" not in self._settings:
-            self._sign_token()  # The client would retry for ever if the secret were missing.
-        client = await self._connect()
+            self._sign_token(first_realm)  # The client would retry for ever if the secret were missing.
+        client = await self._connect_unless_stopped(first_realm)
         if client is None:
             return
 
-        with ExitStack() as cleanup:
-            async with client:
-                self._start_consumers(client, shares_loop, cleanup)
-                try:
-                    await _wait_until(lambda: self._is_stopping)
-                finally:
-                    self.stop()  # A cancellation is an orderly stop too.
-                    await self._finish_jobs(client, interrupts=shares_loop)
+        async with AsyncExitStack() as cleanup:
+            threads = cleanup.enter_context(ExitStack())  # They are closed after the clients.
+            await cleanup.enter_async_context(client)
+            clients = {client}
+            if serves_all_realms:
+                await client.close()
+                self._all_realms = AllRealms(self._backend, self._backend._wait_s, self._connect, self._fail)
+                cleanup.push_async_callback(self._all_realms.close)
+                clients = self._all_realms.clients
+            elif self._backend._api_key and "token" not in self._settings:
+                await self._check_realm_of_key()
+            self._start_consumers(client, shares_loop, threads)
+            try:
+                await _wait_until(lambda: self._is_stopping)
+            finally:
+                self.stop()  # A cancellation is an orderly stop too.
+                await self._finish_jobs(clients, interrupts=shares_loop)
         if self._error is not None:
             raise self._error
 
-    async def _connect(self) -> Client | None:
-        """Return a client, or None if the worker is stopped before it has reached a node."""
+    async def _check_realm_of_key(self) -> None:
+        """Raise ``ConfigError`` if the back end's jobs go to another realm than the one that it has signed for."""
+        backend = self._backend
+        try:  # Any request after a token makes the back end compare the two.
+            if isinstance(backend, AsyncBackend):
+                await backend.request("whoami")
+            else:
+                await asyncio.to_thread(backend.request, "whoami")
+        except ConfigError:
+            raise
+        except RelayError as error:  # A worker needs no access to the HTTP API.
+            _log.warning("the worker cannot check that its API key is for the realm in which it works: %s", error)
+
+    async def _connect(self, realm: str, **defaults: Any) -> Client:
         from relay.client import connect  # Imported lazily, because a web process does not need the client.
 
-        settings: dict[str, Any] = {"token": self._sign_token, "keep_trying": True, "on_state": _ConnectionLog()}
-        settings |= self._settings
+        settings: dict[str, Any] = {"token": partial(self._sign_token, realm), "realm": realm, "keep_trying": True}
+        settings |= defaults | self._settings
         urls = self._urls or [endpoint.websocket_url for endpoint in self._backend._transport.settings.endpoints]
-        connecting = asyncio.create_task(connect(*urls, **settings))
+        return await connect(*urls, **settings)
+
+    async def _connect_unless_stopped(self, realm: str) -> Client | None:
+        connecting = asyncio.create_task(self._connect(realm, on_state=_ConnectionLog()))
         try:
             await _wait_until(lambda: connecting.done() or self._is_stopping)
         except asyncio.CancelledError:
@@ -325,16 +361,59 @@ class Worker:
             cleanup.callback(threads.close)
             needs_thread = not (shares_loop and inspect.iscoroutinefunction(handler))
             runner = _Runner(handler, results, threads, asyncio.Semaphore(policy.threads), shares_loop, needs_thread)
-            handle = partial(self._handle, runner)
-            self._consumers.append(client._consume(queue, handle, policy, policy.threads, self._on_consumer_ended))
+            if self._all_realms is not None:
+                self._all_realms.consume(queue, policy.threads, partial(self._run_one_job, queue, runner, set()))
+            else:
+                handle = partial(self._handle, runner, client.welcome.realm)
+                self._consumers.add(client._consume(queue, handle, policy, policy.threads, self._fail))
 
-    def _on_consumer_ended(self, error: RelayError | None) -> None:
+    async def _run_one_job(self, queue: str, runner: _Runner, stuck: set[Consumption], client: Client) -> None:
+        """Consume until one job has ended. ``stuck`` has the queue's consumers whose handlers ignore a time limit."""
+        policy = self._registrations[queue].policy
+        # A new session after a reconnection has a new credit, so a second job can arrive while the first one runs.
+        running: set[Delivery] = set()
+        has_finished = asyncio.Event()
+
+        async def handle(delivery: Delivery) -> object:
+            running.add(delivery)
+            try:
+                return await self._handle(runner, client.welcome.realm, delivery)
+            finally:
+                consumer._abandon()  # This precedes the ack, which would make room for the realm's next job.
+                running.remove(delivery)
+                if not running:
+                    has_finished.set()
+
+        def on_end(error: RelayError | None) -> None:
+            if running and isinstance(error, DeadlineExceeded):
+                stuck.add(consumer)
+                if len(stuck) >= policy.threads:
+                    text = f"{len(stuck)} handlers of queue {queue} ignore their time limit; restart the worker"
+                    self._fail(DeadlineExceeded(text))
+
+        consumer = client._consume(queue, handle, msgspec.structs.replace(policy, threads=1), 1, on_end)
+        self._consumers.add(consumer)
+        try:
+            await consumer
+            with suppress(TimeoutError):
+                await asyncio.wait_for(has_finished.wait(), _EMPTY_VISIT_S)
+            if running:
+                await has_finished.wait()
+            consumer._abandon()
+        finally:
+            self._consumers.remove(consumer)
+            stuck.discard(consumer)
+
+    def _fail(self, error: BaseException | None) -> None:
         if not self._is_stopping:
             self._error = error
             self.stop()
 
-    async def _finish_jobs(self, client: Client, interrupts: bool) -> None:
-        client._driver.running_jobs.releases_at_close = self._error is None
+    async def _finish_jobs(self, clients: set[Client], interrupts: bool) -> None:
+        for client in clients:
+            client._driver.running_jobs.releases_at_close = self._error is None
+        if self._all_realms is not None:
+            self._all_realms.stop()
         # The node's confirmation is not awaited, because the node may be unreachable.
         for consumer in self._consumers:
             consumer._abandon()
@@ -344,9 +423,10 @@ class Worker:
             _log.warning("%d jobs did not finish within shutdown_s, and will be retried", self._running_count)
         finally:
             if interrupts:  # Closing the client then gives them ``close_timeout_s`` to clean up.
-                client._driver.running_jobs.interrupt_all()
+                for client in clients:
+                    client._driver.running_jobs.interrupt_all()
 
-    async def _handle(self, runner: _Runner, delivery: Delivery) -> object:
+    async def _handle(self, runner: _Runner, realm: str, delivery: Delivery) -> object:
         attempt = delivery._attempt
         job = Job(
             value=delivery.value,
@@ -354,6 +434,7 @@ class Worker:
             offset=delivery.offset,
             deliveries=delivery.deliveries,
             metadata=delivery.metadata,
+            realm=realm,
         )
         vars(job)["_delivery"] = delivery  # As a field, it would be pickled and compared.
         async with runner.turns:
@@ -393,7 +474,7 @@ class _ConnectionLog:
             level = logging.INFO
             if not self._was_connected and monotonic() >= self._next_warning_s:
                 level = logging.WARNING
-                self._next_warning_s = monotonic() + _WARNING_INTERVAL_S
+                self._next_warning_s = monotonic() + WARNING_INTERVAL_S
             _log.log(level, "the worker has no connection, and will try again: %s", change.reason)
         self._was_connected = change.state == "ready"
 

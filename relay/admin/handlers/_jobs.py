@@ -11,6 +11,7 @@ from relay.admin.handlers.queues import describe_queued, run_queue_command
 from relay.admin.schema import _jobs as schema
 from relay.admin.schema._jobs import (
     AskJobStatus,
+    AskNextRealm,
     CancelTrackedJob,
     FindJobs,
     JobAdvanced,
@@ -19,6 +20,7 @@ from relay.admin.schema._jobs import (
     JobSeen,
     JobStatusShown,
     ListWorkers,
+    NextRealm,
     OneJob,
     OneTrackedJob,
     WithdrawJob,
@@ -26,7 +28,7 @@ from relay.admin.schema._jobs import (
 )
 from relay.admin.schema.queues import PURGE_RESULTS, MessagesChanged, OneQueue
 from relay.core.authorization import require
-from relay.errors import NotFound
+from relay.errors import Denied, NotFound
 from relay.wire.job_tracking import HANDLE_REQUESTS, JobHandle, key_digest
 
 if TYPE_CHECKING:
@@ -51,6 +53,7 @@ class JobOperations:
         dispatcher.register(schema.CANCEL_TRACKED_JOB, self._cancel_tracked)
         dispatcher.register(schema.RUN_JOB, self._run_now)
         dispatcher.register(schema.LIST_WORKERS, self._list_workers)
+        dispatcher.register(schema.NEXT_REALM, self._find_next_realm)
         dispatcher.register(PURGE_RESULTS, self._purge_results)
 
     async def _find(self, request: FindJobs, caller: Caller) -> JobPage:
@@ -106,6 +109,16 @@ class JobOperations:
     async def _run_now(self, request: OneJob, caller: Caller) -> JobAdvanced:
         result = await self._ask_leader(caller, request.queue, "run", offset=request.offset)
         return msgspec.convert(result or GONE, JobAdvanced)
+
+    async def _find_next_realm(self, request: AskNextRealm, caller: Caller) -> NextRealm:
+        if caller.realm or caller.reach != "all":
+            raise Denied('this covers all realms; use a key with `realm: "*"` (api.keys), and name no single realm')
+        require(caller.name_permissions, "manage", "queue", request.queue)
+        ready_realms = self._queues.registry.ready_realms
+        if request.busy:
+            ready_realms.keep_line(request.queue)
+            return NextRealm()
+        return NextRealm(ready_realm=await ready_realms.take_next(request.queue, request.wait_s))
 
     async def _list_workers(self, request: ListWorkers, caller: Caller) -> WorkerPage:
         page = await self._ask_leader(caller, request.queue, "workers", after_worker=request.after, limit=request.limit)

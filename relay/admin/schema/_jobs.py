@@ -16,11 +16,13 @@ from relay.admin.schema.base import (
     after_field,
     field,
     limit_field,
+    name,
 )
 from relay.admin.schema.queues import Number, OneQueue, QueuedShown
 from relay.config.types import WHOLE_MAX
 from relay.wire.job_tracking import WAIT_S_MAX, JobState
 
+NEXT_REALM_WAIT_S_MAX: Final = 5
 _ASKED_NODE: Final = field(90, "if each node has its own queues: the node, as in `queue.list`; empty: this one")
 _ANSWERING_NODE: Final = field(90, "the node that answered; if the nodes share their queues, it answers for all")
 
@@ -113,6 +115,20 @@ class JobStatusShown(InRealm, frozen=True, kw_only=True):
     deliveries: Annotated[int, field(4, "number of attempts, including a running one")] = 0
     version: Annotated[str, field(5, "identifies this status")] = ""
     message: Annotated[str, field(6, "the text that the handler of a dead job has left for its followers")] = ""
+
+
+class AskNextRealm(Request, frozen=True, kw_only=True):
+    """Request for the realm in which a worker for all realms should take its next job."""
+
+    queue: Annotated[str, name(1, "name of the queue", required=True)]
+    wait_s: Annotated[float, field(2, "how long to wait for a job", ge=0, le=NEXT_REALM_WAIT_S_MAX)] = 1.0
+    busy: Annotated[bool, field(3, "take no turn, but keep the realms' order; send this every few seconds")] = False
+
+
+class NextRealm(InRealm, frozen=True, kw_only=True):
+    """The realm whose turn it is."""
+
+    ready_realm: Annotated[str, field(1, "a realm in which a job is ready; empty: none")] = ""
 
 
 class CancelTrackedJob(OneTrackedJob, frozen=True, kw_only=True):
@@ -234,6 +250,15 @@ RUN_JOB: Final = Operation(
     permission="operate",
     is_idempotent=True,
     nodes="one",
+)
+NEXT_REALM: Final = Operation(
+    name="queue.next_realm",
+    about="Wait until a queue has a ready job in any realm, and name the realms in turn, as a `Worker` needs.",
+    request=AskNextRealm,
+    reply=NextRealm,
+    permission="publish",
+    is_idempotent=True,
+    only_reads=True,
 )
 LIST_WORKERS: Final = Operation(
     name="queue.workers",

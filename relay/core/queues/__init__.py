@@ -9,6 +9,7 @@
     queue           one queue and its delivery loop
     limiter         limits a queue's running jobs and its starts per second
     consumers       client and in-process consumers, and their credits (prefetch)
+    ready_realms    tells the workers of all realms where a job is ready
     window          the part of a queue that is in memory
     loader          fills windows from the store
     lookahead       finds the messages of a better priority beyond a window, and keeps them in a ``priority_index``

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
     from relay.core.queues.crashes.guard import UnsentDelivery
     from relay.core.queues.overdue import OverdueScan
+    from relay.core.queues.ready_realms import Scout
     from relay.core.queues.registry import QueueRegistry
     from relay.core.queues.shares import SenderShares
     from relay.core.queues.tracking.results import HeldResults
@@ -83,6 +84,7 @@ class Queue:
         "realm",
         "registry",
         "rule",
+        "scout",
         "settling",
         "shares",
         "survey_cursor",
@@ -138,6 +140,8 @@ class Queue:
         self.settling = 0
         self.shares: SenderShares | None = None
         self.consumers: dict[Consumer, None] | None = None
+        self.scout: Scout | None = None
+        """The one of ``consumers`` that stands for the workers of all realms."""
         self.window: QueueWindow | None = None
         self.withheld: set[int] | None = None
         """The numbers of the messages that must not be delivered, because an operator is changing them."""
@@ -236,6 +240,8 @@ class Queue:
             self.occupied_until_ms = put.expires_ms or NEVER_MS
         else:
             self.run()
+        if self.registry.ready_realms.watches:
+            self.registry.ready_realms.send_scouts([self])
 
     def _offer_put(self, window: QueueWindow, put: QueuePut) -> None:
         now_ms = self.registry.now_ms()
@@ -276,6 +282,7 @@ class Queue:
             self.window.missed = True
             self.window.rescan(number)
             self.run()
+        self.registry.ready_realms.send_scouts([self])
 
     # --- consumers ------------------------------------------------------------------------------------------------
 
@@ -354,7 +361,9 @@ class Queue:
                 self._continue_loading()
         finally:
             self._running = False
-        if not self.consumers:
+        if self.scout is not None:
+            self.scout.look()
+        elif not self.consumers:
             self._release_if_idle()
 
     def _continue_loading(self) -> None:

@@ -30,6 +30,7 @@ from relay.core.queues.expiry import ExpirySweep
 from relay.core.queues.loader import QueueLoader
 from relay.core.queues.metrics import QueueCounts
 from relay.core.queues.queue import Queue
+from relay.core.queues.ready_realms import ReadyRealms
 from relay.core.queues.recount import PERIOD_S, Recount
 from relay.core.queues.settlement import SettlementHandler
 from relay.core.queues.shares import Stored, take_share
@@ -109,6 +110,7 @@ class QueueRegistry:
         self.job_ends = JobEnds(self)
         self.tickets = Tickets(self)
         self.followers = Followers(hub)
+        self.ready_realms = ReadyRealms(hub, self)
         self.freshness: Freshness | None = None
         self.holders: JobHolders | None = None
         self._expiry = ExpirySweep(self)
@@ -163,6 +165,9 @@ class QueueRegistry:
             queue.survey_cursor = 0 if state.waiting else None
             self._add(queue)
             queues.append(queue)
+        if self.ready_realms.watches:
+            # A scout loads the window, which has to wait until the caller has prepared the queues for claims.
+            self.clock.callLater(0, self.ready_realms.send_scouts, queues)
         return queues
 
     def now_ms(self) -> int:
@@ -219,6 +224,8 @@ class QueueRegistry:
         key = (queue.realm, queue.name)
         if is_inbox(queue.name) and key not in self.queues:
             self._inbox_count += 1
+        if key in self.queues:
+            self.ready_realms.recall(self.queues[key])
         self.queues[key] = queue
         self._expiry.start()
 
@@ -235,6 +242,7 @@ class QueueRegistry:
         """Unregister a queue that has neither messages nor consumers, or that another node now leads."""
         if self.queues.get((queue.realm, queue.name)) is queue:
             del self.queues[queue.realm, queue.name]
+            self.ready_realms.recall(queue)
             if is_inbox(queue.name):
                 self._inbox_count -= 1
             if not self.queues:

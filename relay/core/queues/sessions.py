@@ -315,7 +315,8 @@ class QueueSessions:
                 raise errors.LimitExceeded(
                     f"a session may consume at most {limits.consumers_max} queues (queue_limits.consumers_max)"
                 )
-            if (consumer is None or consumer.stopped) and len(queue.consumers or ()) >= rule.consumers_max:
+            consumer_count = len(queue.consumers or ()) - (queue.scout is not None)
+            if (consumer is None or consumer.stopped) and consumer_count >= rule.consumers_max:
                 raise errors.LimitExceeded(
                     f"queue {name} has {rule.consumers_max} consumers, its limit (consumers_max in its rule)"
                 )

@@ -19,7 +19,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.admin.auth import hash_of
-from relay.backend import Backend, Worker
+from relay.backend import AsyncBackend, Backend, Worker
 from relay.client import ClientOptions, connect
 from relay.test.support.polling import until, wait_until
 from relay.testing import RelayServer
@@ -29,6 +29,7 @@ WAIT_S = 20
 LEASE_S = 1
 PLAIN_KEY = "relay_" + "p" * 43
 LOGOUT_KEY = "relay_" + "l" * 43
+ACME_KEY = "relay_" + "a" * 43
 EVENTS = queue.Queue()
 TENANT = contextvars.ContextVar("tenant", default="nobody")
 
@@ -50,12 +51,16 @@ def node():
     url = f"http://127.0.0.1:{receiver.server_port}/"
     keys = [
         {"name": "plain", "hash": hash_of(PLAIN_KEY)},
+        {"name": "acme", "hash": hash_of(ACME_KEY), "realm": "acme"},
         {"name": "logout", "hash": hash_of(LOGOUT_KEY), "may_log_out": True, "names": ["ann"]},
     ]
     server = RelayServer(
         {
             "api": {"keys": keys},
-            "queues": [{"pattern": "jobs.**", "lease_s": LEASE_S, "backoff_s_min": 0}],
+            "queues": [
+                {"pattern": "jobs.**", "lease_s": LEASE_S, "backoff_s_min": 0},
+                {"pattern": "single.*", "consumers_max": 1},
+            ],
             "webhooks": [{"name": "app", "url": url, "secret": "a secret for webhooks", "events": ["offline_message"]}],
         }
     )
@@ -73,9 +78,12 @@ class WorkerCase(SynchronousTestCase):
         self.addCleanup(self.executor.shutdown)
         self.addCleanup(self.may_finish.set)
 
+    def create_worker(self, *urls, **options):
+        return Worker(self.backend, *urls, **options)
+
     def start_worker(self, handler, *urls, threads=1, policy=None, **options):
         """Return a running worker, and the future of its ``run``."""
-        worker = Worker(self.backend, *urls, **options)
+        worker = self.create_worker(*urls, **options)
         worker.job(self.queue, threads=threads, **(policy or {}))(handler)
         self.addCleanup(worker.stop)
         return worker, self.executor.submit(self.run_worker, worker)
@@ -295,7 +303,7 @@ class WorkerTests(WorkerCase):
         self.next_job()
 
         with self.assertLogs("relay.backend", "WARNING"):
-            worker._on_consumer_ended(errors.Denied("another of its queues is forbidden"))
+            worker._fail(errors.Denied("another of its queues is forbidden"))
             self.assertRaises(errors.Denied, running.result, WAIT_S)
 
         self.start_worker(self.jobs.put)
@@ -410,6 +418,99 @@ class ServingTests(WorkerCase):
         self.assertEqual(self.jobs.get(timeout=WAIT_S), ("shutdown", False))
         self.start_worker(self.jobs.put)
         self.assertEqual(self.next_job(), ("slow", 2))
+
+
+class RealmTests(WorkerCase):
+    def test_worker_works_in_its_back_ends_realm(self):
+        self.backend.enqueue(self.queue, "another realm's")
+        self.backend = self.backend.realm("acme")
+        self.start_worker(self.jobs.put)
+        self.backend.enqueue(self.queue, "work")
+        job = self.jobs.get(timeout=WAIT_S)
+        self.assertEqual((job.realm, job.value), ("acme", "work"))
+
+    def test_key_for_another_realm_ends_the_worker(self):
+        for key, realm in ((ACME_KEY, ""), (PLAIN_KEY, "acme")):
+            self.backend = Backend(node().http_url, api_key=key, secret=node().secret)
+            self.backend = self.backend.realm(realm) if realm else self.backend
+            _, running = self.start_worker(self.jobs.put)
+            error = self.assertRaises(errors.ConfigError, running.result, WAIT_S)
+            self.assertIn("backend.realm('acme')", str(error))
+
+
+class AllRealmsTests(WorkerCase):
+    """The jobs are in the realm of ``backend``, and the workers serve all realms."""
+
+    def setUp(self):
+        super().setUp()
+        self.backend = node().backend.realm("acme")
+        self.all_realms = node().backend.realm("*")
+
+    def create_worker(self, *urls, **options):
+        return Worker(self.all_realms, *urls, **options)
+
+    end_of = WorkerTests.end_of
+    check_until_finished = WorkerTests.check_until_finished
+    test_blocking_jobs_run_concurrently = WorkerTests.test_blocking_jobs_run_concurrently
+    test_progress_and_result = WorkerTests.test_back_end_follows_progress_and_result
+    test_cancellation = WorkerTests.test_thread_notices_a_cancellation
+    test_time_limit = WorkerTests.test_thread_notices_its_time_limit
+    test_ignored_time_limit = WorkerTests.test_worker_ends_when_all_threads_ignore_their_time_limit
+    test_retry = WorkerTests.test_job_that_exits_is_retried
+    test_lease_during_a_stop = WorkerTests.test_stopping_worker_renews_and_finishes_only_its_running_job
+    test_job_that_outlasts_the_shutdown = WorkerTests.test_job_that_outlasts_the_shutdown_returns_to_its_queue
+
+    def test_backlog_does_not_starve_a_new_tenant(self):
+        for _ in range(4):
+            self.backend.enqueue(self.queue)
+        self.start_worker(self.block)
+        self.next_job()
+        self.all_realms.realm("globex").enqueue(self.queue)
+        self.may_finish.set()
+        realms = [self.jobs.get(timeout=WAIT_S).realm for _ in range(4)]
+        self.assertIn("globex", realms[:2])
+
+    def test_sessions_end_when_the_realm_is_idle(self):
+        self.backend = self.all_realms.realm(self.queue)
+        self.start_worker(self.jobs.put)
+        self.backend.enqueue(self.queue)
+        self.next_job()
+        wait_until(lambda: not self.backend.request("session.list")["sessions"], "the session to end")
+
+    def test_refused_realm_does_not_stop_the_others(self):
+        def note_realm(job):
+            self.jobs.put(job.realm)
+
+        async def hold_the_only_place():
+            async with await connect(
+                node().url, token=self.backend.token("ann", permissions={"consume": ["**"]})
+            ) as ann:
+                await (await ann.consume(self.queue, credits=1)).__anext__()
+                self.start_worker(note_realm)
+                await until(lambda: logs.output, "the warning")
+                self.all_realms.realm("globex").enqueue(self.queue)
+                return await asyncio.to_thread(self.jobs.get, timeout=WAIT_S)
+
+        self.queue = "single.refused"
+        for _ in range(2):
+            self.backend.enqueue(self.queue)
+        with self.assertLogs("relay.backend", "WARNING") as logs:
+            self.assertEqual(asyncio.run(hold_the_only_place()), "globex")
+        self.assertIn("in the realm acme", logs.output[0])
+
+    def test_asynchronous_back_end(self):
+        self.all_realms = AsyncBackend(node().http_url, api_key=node().api_key, secret=node().secret).realm("*")
+        self.start_worker(self.jobs.put)
+        self.backend.enqueue(self.queue)
+        self.assertEqual(self.jobs.get(timeout=WAIT_S).realm, "acme")
+
+    def test_wrong_secret_ends_the_worker(self):
+        self.all_realms = Backend(node().http_url, api_key=node().api_key, secret="x" * 32).realm("*")
+        _, running = self.start_worker(self.jobs.put)
+        self.assertRaises(errors.Unauthenticated, running.result, WAIT_S)
+
+    def test_token_is_refused(self):
+        self.assertRaises(errors.ConfigError, self.create_worker, token=node().token("eve"))
 
 
 def while_connected(token, action=lambda: None):

@@ -22,7 +22,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.backend import Outbox
 from relay.client import connect
 from relay.errors import BadBody, BadName, Unavailable
-from relay.test.support.access import outboxes
+from relay.test.support.access import outboxes, workers
 from relay.test.support.access.clients import Login
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.doubts import sample_with
@@ -435,6 +435,13 @@ class AccessModelTests(ModelCase):
             machine.cancel_job(source, node)
         for method in ("log_out", "remove_from_channel"):
             machine.revoke_during_an_outage(method)
+        for node, named in enumerate(outboxes.NAMED_REALMS):
+            machine.write_rows_for_a_realm("tenant", named, node)
+            machine.write_rows_for_a_realm("tenants", named, node)
+        machine.keep_waiting_rows_apart("acme", 0)
+        for node, key_realm in enumerate(workers.KEY_REALMS):
+            for realm in ("acme", "*"):
+                machine.run_a_worker(key_realm, realm, node)
         machine.write_to_a_table_with_a_trigger()
         for node in range(2):
             machine.watch_waiting_rows(node)

@@ -143,6 +143,17 @@ async def tracked_job_is_cancelled_anywhere(fleet):
 
 
 @behaviour("queues and inboxes")
+async def realm_with_a_ready_job_is_found_anywhere(fleet):
+    realm = new_user()
+    await fleet.a.api("enqueue", queue="jobs.tenants", realm=realm)
+    for endpoint in fleet.endpoints:
+        await until_response(
+            lambda endpoint=endpoint: endpoint.api("queue.next_realm", queue="jobs.tenants"),
+            lambda reply: reply["ready_realm"] == realm,
+        )
+
+
+@behaviour("queues and inboxes")
 async def results_are_purged_anywhere(fleet):
     handle = (await fleet.a.api("enqueue", queue="jobs.forgotten", track=True))["handle"]
     await fleet.a.api("job.cancel", handle=handle)

@@ -2,7 +2,9 @@
 
 - A row cancels a job, logs a user out or removes her from a channel only if its source's ``allow`` lists that method.
   Otherwise it waits, and a logout or removal holds up the later rows of its transaction.
-- It does so only in the source's realm, and to that one user.
+- It does so only in the row's realm, and to that one user.
+- A row acts in the realm that it names, or else in its source's. It waits if its source is for another realm.
+- No row acts in all realms, whatever it names.
 - A logout or removal ends the tokens that were signed before its row was written, and no later ones.
 - A removal also ends her subscription and her membership, before the later rows of its transaction are sent.
 - A role that may only write to a table with a trigger can do none of this.
@@ -22,20 +24,31 @@ from relay.test.support.access.clients import Login, RelayClient
 from relay.test.support.access.detours import Receiver, sign
 from relay.test.support.access.model import REALMS
 from relay.test.support.access.nodes import api_key
-from relay.test.support.access.revocations import RevocationChecks, RevocationNodes
+from relay.test.support.access.revocations import RevocationNodes
 from relay.test.support.access.strategies import choice, numbers
+from relay.test.support.access.workers import KEYS, WorkerChecks
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.postgres_process import PostgresProcess
 
-QUESTIONS = ("login", "subscription token", "event after a removal", "cancellation", "name of a waiting channel")
+QUESTIONS = (
+    "login",
+    "subscription token",
+    "event after a removal",
+    "cancellation",
+    "name of a waiting channel",
+    "row's realm",
+    "worker's realm",
+)
 OUTAGE_S = 600
 METHODS = ("cancel_job", "log_out", "remove_from_channel")
 SOURCES = {
     "plain": {},
     **{method: {"allow": [method]} for method in METHODS},
     "tenant": {"allow": list(METHODS), "realm": next(realm for realm in REALMS if realm != "default")},
+    "tenants": {"allow": list(METHODS), "realm": "*"},
 }
-"""The settings of each source, by the name of its table. The users and jobs are all in the realm ``default``."""
+"""The settings of each source, by the name of its table. Unless a step draws a realm, its users are in ``default``."""
+NAMED_REALMS = (None, *REALMS, "*", "")
 
 
 class OutboxNodes(RevocationNodes):
@@ -52,11 +65,12 @@ class OutboxNodes(RevocationNodes):
         sources = [{"name": name, "topic": name, "retry_s_max": 0.2, **each} for name, each in SOURCES.items()]
         for node in self:
             node.config["bridges"] = [{"kind": "postgres", "dsn": postgres.dsn, "sources": sources}]
+            node.config["api"] = node.config["api"] | {"keys": [*node.config["api"]["keys"], *KEYS]}
             node.config["queues"] = [{"pattern": "small.*", "messages_max": 1}]
 
     def is_waiting_for_permission(self, table):
         bridges = (bridge for node in self for bridge in self.operate("bridge.list", via=node)["bridges"])
-        return any(bridge["bridge"] == table and "may not run" in str(bridge) for bridge in bridges)
+        return any(bridge["bridge"] == table and "source may not" in str(bridge) for bridge in bridges)
 
     def settle(self, table, method, row_count=1):
         """Wait until the rows are sent. If the source may not run ``method``, delete that row once it waits."""
@@ -92,14 +106,14 @@ class Watcher(RelayClient):
         wait_until(lambda: self.flush() or (self.delays and condition(self.delays[-1])), lambda: str(self.delays))
 
 
-class OutboxMachine(RevocationChecks):
+class OutboxMachine(WorkerChecks):
     def outbox(self, source):
         return Outbox(self.nodes.database, source)
 
     @rule(source=choice(*SOURCES))
     def log_out(self, source):
         user = secrets.token_hex(8)
-        self.tokens[self.issue(user)] = source != "log_out"
+        self.tokens[self.issue(user)] = source not in ("log_out", "tenants")
         self.tokens[self.issue(f"{user}-other")] = True
         with self.nodes.database.transaction():
             self.outbox(source).log_out(user)
@@ -122,7 +136,7 @@ class OutboxMachine(RevocationChecks):
     def remove_from_channel(self, source, node):
         user = secrets.token_hex(8)
         channel = f"team.{user}"
-        is_removed = source == "remove_from_channel"
+        is_removed = source in ("remove_from_channel", "tenants")
         self.nodes.operate("channel.subscribe", "default", user=user, channel=channel)
         clients = [self.connect(self.nodes[node], self.issue(user)[2])]
         self.tokens[self.issue(user, channel)] = not is_removed
@@ -149,7 +163,73 @@ class OutboxMachine(RevocationChecks):
         self.nodes.settle(source, "cancel_job")
         state = self.nodes.operate("job.status", "default", self.nodes[node], handle=handle)["state"]
         assert state in ("waiting", "cancelled"), state
-        self.compare("cancellation", source == "cancel_job", state == "cancelled", source)
+        self.compare("cancellation", source in ("cancel_job", "tenants"), state == "cancelled", source)
+
+    @rule(source=choice("tenant", "tenants"), named=choice(*NAMED_REALMS), node=numbers)
+    def write_rows_for_a_realm(self, source, named, node):
+        """Each realm has a user, a channel and a queue of the same name."""
+        name = secrets.token_hex(8)
+        own_realm = SOURCES[source]["realm"]
+        acts_in = own_realm.replace("*", "default") if named is None else named
+        must_wait = acts_in in REALMS and own_realm not in (acts_in, "*")
+        logins = {
+            realm: sign(name, realm=realm, iat=time.time(), permissions={"subscribe": [name]}) for realm in REALMS
+        }
+        tokens = {realm: sign(name, realm=realm, iat=time.time(), channel="team") for realm in REALMS}
+        clients = {realm: self.connect(self.nodes[node], login) for realm, login in logins.items()}
+        assert all(client.subscribe(name) for client in clients.values())
+
+        def send(method, **fields):
+            payload = json.dumps(fields if named is None else {**fields, "realm": named})
+            self.nodes.database.execute(f"INSERT INTO {source} (method, payload) VALUES (%s, %s)", (method, payload))
+            if must_wait:
+                wait_until(lambda: self.nodes.is_waiting_for_permission(source), self.nodes.logs)
+                self.nodes.database.execute(f"DELETE FROM {source}")
+                wait_until(lambda: not self.nodes.is_waiting_for_permission(source), self.nodes.logs)
+            self.nodes.wait_until_sent(source)
+
+        def compare(has_acted_in):
+            for realm in REALMS:
+                self.compare("row's realm", realm == acts_in and not must_wait, has_acted_in(realm), (source, named))
+
+        send("publish", channel=name, body={"text": "row"})
+        if acts_in in REALMS and not must_wait:
+            wait_until(lambda: clients[acts_in].flush() or clients[acts_in].deliveries, self.nodes.logs)
+        compare(lambda realm: bool(clients[realm].flush() or clients[realm].deliveries))
+        send("enqueue", queue=name)
+        compare(lambda realm: bool(self.nodes.operate("queue.jobs", realm, queue=name)["jobs"]))
+        send("remove_from_channel", user=name, channel="team")
+        compare(lambda realm: not clients[realm].subscribe_with_token("team", tokens[realm]))
+        send("log_out", user=name)
+        compare(lambda realm: self.connect(self.nodes[node], logins[realm]) is None)
+
+    @rule(realm=choice(*REALMS), node=numbers)
+    def keep_waiting_rows_apart(self, realm, node):
+        """Another tenant is not held up by a realm's waiting rows, cannot cancel them, and does not learn of them."""
+        name = secrets.token_hex(8)
+        queue = f"small.{name}"
+        [other] = set(REALMS) - {realm}
+        watchers = {each: Watcher(name) for each in REALMS}
+        for each, watcher in watchers.items():
+            self.cleanup.callback(watcher.disconnect)
+            watcher.log_in(self.nodes[node], Login(token=sign(name, realm=each, permissions={"subscribe": [name]})))
+            assert watcher.subscribe(name) and watcher.subscribe("$outbox")
+
+        self.nodes.operate("enqueue", realm, queue=queue)
+        outbox = self.outbox("tenants")
+        handle = outbox.realm(realm).enqueue(queue, track=True, partition=1)
+        outbox.realm(realm).publish(name, {"text": "waits"}, partition=1)
+        watchers[realm].wait_for(lambda delays: delays["channels"])
+        outbox.realm(other).cancel_job(handle)
+        outbox.realm(other).enqueue(queue, partition=1)
+        outbox.realm(other).publish(name, {"text": "passes"}, partition=1)
+        watchers[other].wait_for(lambda delays: watchers[other].events)
+        is_named = any(delays["channels"] for delays in watchers[other].delays)
+        self.compare("name of a waiting channel", False, is_named, other)
+        wait_until(lambda: self.nodes.database.execute("SELECT FROM tenants").rowcount == 2, self.nodes.logs)
+
+        outbox.realm(realm).cancel_job(handle)
+        self.nodes.wait_until_sent("tenants")
 
     @rule(node=numbers)
     def push_to_a_connected_receiver(self, node):

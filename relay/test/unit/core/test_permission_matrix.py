@@ -609,6 +609,8 @@ FILTERS_ITS_OUTPUT = {"trace"}
 """These accept any name, and leave out what the key may not see."""
 NEEDS_A_WHOLE_NODE = {"channel.follow"}
 """``test_channel_follow`` checks the names of these."""
+NEEDS_ALL_REALMS = {"queue.next_realm"}
+"""``test_ready_realms`` checks the names of these."""
 
 
 class RoleTests(SynchronousTestCase):
@@ -698,4 +700,4 @@ class CoverageTests(SynchronousTestCase):
     def test_every_operation_that_names_a_target(self):
         fields = {"channel", "channels", "queue", "procedure"}
         named = {name for name, operation in OPERATIONS.items() if fields & set(operation.request.__struct_fields__)}
-        self.assertEqual(named - set(NAMED), FILTERS_ITS_OUTPUT | NEEDS_A_WHOLE_NODE)
+        self.assertEqual(named - set(NAMED), FILTERS_ITS_OUTPUT | NEEDS_A_WHOLE_NODE | NEEDS_ALL_REALMS)
