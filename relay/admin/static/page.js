@@ -14,6 +14,7 @@ const UNSUPPORTED = 12;
 const $ = (id) => document.getElementById(id);
 
 let relay = null;
+let isSigningIn = false;
 let current = null;
 let presenceChannel = null; // the channel whose presence list is shown
 const talks = new Map(); // "channel:lobby" or "user:ann" -> {kind, name, messages, unread, people: user -> Set of ids}
@@ -119,7 +120,10 @@ function note(text, bad = false) {
   else $("messages").append(line({ text, className }));
 }
 
-const textOf = (value) => (typeof value === "string" ? value : value?.text ?? JSON.stringify(value) ?? "");
+const textOf = (value) => {
+  const text = value?.text ?? value;
+  return typeof text === "string" ? text : JSON.stringify(value) ?? "";
+};
 const isOwn = ({ from }) => (relay.user ? from.user === relay.user : from.session === relay.session);
 
 // --- lists -----------------------------------------------------------------------------------------------------------
@@ -337,6 +341,8 @@ function follow(client) {
 
 async function signIn(event) {
   event.preventDefault();
+  if (isSigningIn) return;
+  isSigningIn = true;
   $("sign-in-error").textContent = "";
   const token = $("token").value.trim() || undefined;
   const user = token ? undefined : $("name").value.trim();
@@ -346,6 +352,7 @@ async function signIn(event) {
       connectTimeoutMs: 8000, heartbeatMs: HEARTBEAT_MS,
     });
   } catch (error) {
+    isSigningIn = false;
     $("sign-in-error").textContent = error.message;
     const tokensOnly = /signed tokens/.test(error.message) && !/passwords/.test(error.message);
     const field = $(token || tokensOnly ? "token" : "password");

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from selenium.webdriver.common.keys import Keys
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.backend import Backend
 from relay.cli.main import cli
 from relay.config.loader.load import load
 from relay.test.support.accessibility import violations
@@ -142,6 +143,18 @@ class PageTests(SynchronousTestCase):
         tab.wait(tab.one("header .console").is_displayed)
         self.screenshot("push")
         self.assertEqual(tab.one("header .console").get_attribute("href"), f"{node.page.rstrip('/')}/console")
+
+    def test_double_click_signs_in_once_and_any_value_is_readable(self):
+        node = self.start_node({"api": {"this_machine": "publish"}})
+        tab = self.tab
+        tab.driver.get(node.page)
+        tab.one("#name").send_keys("ann")
+        tab.driver.execute_script("for (const _ of [1, 2]) document.querySelector('#sign-in button').click()")
+        tab.wait(lambda: "lobby" in tab.one("#title").text)
+
+        with Backend(node.page) as backend:
+            self.assertEqual(backend.publish("lobby", {"text": {"a": 1}}).reached, 1)
+        tab.wait(lambda: tab.messages() == ['{"text":{"a":1}}'])
 
     def test_two_tabs_of_one_user(self) -> None:
         """Both tabs mark the user's own messages. Also checks presence, text direction and WCAG AA contrast."""
