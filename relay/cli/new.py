@@ -30,6 +30,7 @@ TEMPLATES: Final = {
     "public/autobahn.html": "autobahn.html.txt",
     "public/autobahn-chat.js": "autobahn-chat.js.txt",
     "public/login.js": "login.js.txt",
+    "public/sending.js": "sending.js.txt",
     "public/view.js": "view.js.txt",
     "public/style.css": "style.css.txt",
     "test_chat.py": "test_chat.py.txt",

@@ -41,7 +41,8 @@ window.chatting = (async () => {
   for (let number = 0; !window.isDone; number++) {
     const text = form.text.value = `${arguments[0]} ${number}`;
     await form.onsubmit(new Event("submit"));
-    if (!form.text.value) acknowledged.push(text); // The page puts a message that has failed back into the field.
+    const unsent = [...document.querySelectorAll("#unsent q")].map((quote) => quote.textContent);
+    if (!unsent.includes(text)) acknowledged.push(text);
     await new Promise((resolve) => setTimeout(resolve, 250));
   }
 })();

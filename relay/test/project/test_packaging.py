@@ -84,6 +84,10 @@ LEFTOVERS = (
 )
 """Examples of what builds, tests and nodes leave in a checkout. No distribution may contain them."""
 LOOPBACK_IN_PROC = "0100007F"
+SEND_AGAIN = """
+document.querySelector("#unsent button")?.click();
+return document.querySelectorAll("#unsent li").length;
+"""
 
 
 def run(*arguments: str, cwd: Path | None = None, **environment: str) -> None:
@@ -338,7 +342,7 @@ class NewProjectTests(SynchronousTestCase):
         enter, start, link, create_link, test, install = re.findall(r"^  (.*)", printed, re.MULTILINE)
         file = self.node.folder / "my shop" / "relay.yaml"
         file.write_text(with_ports(file.read_text(), self.node))
-        self.assertIn("Ran 3 tests", self.shell(enter, test).stderr)
+        self.assertIn("Ran 4 tests", self.shell(enter, test).stderr)
         self.node.launch(["sh", "-c", f"{enter}; exec {start}"], self.node.ready, self.environment)
 
         # A wrong token is explained. The link then works in the same tab, and leaves no token in the address.
@@ -373,20 +377,33 @@ class NewProjectTests(SynchronousTestCase):
             self.assert_shows("#online li", "ann", "bob")
         self.assert_accessible()
 
-        # Both pages survive a restart without a reload.
+        # Both pages survive a restart without a reload, and neither loses nor repeats what was typed meanwhile.
         self.assertEqual(self.node.stop(), 0)
         self.assertIn(f"your page    {self.node.page}", self.node.log)
-        for tab in (anns_tab, bobs_tab):
+        typed = []
+        for user, tab in (("ann", anns_tab), ("bob", bobs_tab)):
             driver.switch_to.window(tab)
             self.assert_shows("[role=status]", "Reconnecting…")
+            texts = [f"{user} waits", f"{user} still waits"]
+            for text in texts:
+                self.submit("say", text)
+            self.assert_shows("#unsent q", *texts)
+            typed += texts
+        self.assert_accessible()
         start = "twistd --nodaemon relay --config=relay.yaml"
         self.node.launch(["sh", "-c", f"{enter}; exec {start}"], self.node.ready, self.environment)
         for user, tab in (("ann", anns_tab), ("bob", bobs_tab)):
             driver.switch_to.window(tab)
             self.assert_shows("[role=status]", f"Logged in as {user}")
+            wait_until(lambda: not driver.execute_script(SEND_AGAIN), "the messages to be sent", timeout_s=60)
             self.submit("say", f"{user} is back")
             self.assert_shows("#messages li:last-child p", f"{user} is back")
             self.assert_shows("#online li", "ann", "bob")
+        for tab in (anns_tab, bobs_tab):
+            driver.switch_to.window(tab)
+            self.assert_shows("#messages li:last-child p", "bob is back")
+            self.assertEqual(sorted(text for text in self.tab.texts("#messages p") if "waits" in text), sorted(typed))
+        self.assertEqual([complaint for complaint in self.tab.complaints() if "Uncaught" in complaint], [])
 
 
 class DemoTests(SynchronousTestCase):

@@ -299,7 +299,7 @@ class GreedyUser:
         with contextlib.closing(Connection(self.node.stream, token_of("bob"))) as page:
             page.start_all(frame("subscribe", f"room.{n}", {"presence": True, "info": "i" * 1000}) for n in range(200))
             page.start_all([frame("subscribe", "chat"), frame("subscribe", "user.bob.**"), frame("consume", "$inbox")])
-            page.request(frame("pull", "chat.say", "hello"))
+            page.request(frame("pull", "chat.say", {"text": "hello"}))
             page.request(frame("publish", "lobby", "hello"))
             assert not page.errors, page.errors
 

@@ -45,7 +45,7 @@ class InitCase(SynchronousTestCase):
 class StarterTests(InitCase):
     def test_operator_covers_all_realms(self):
         self.init()
-        self.assertEqual([key.realm for key in load(str(self.file), {}).api.keys], ["default", ""])
+        self.assertEqual([key.realm for key in load(str(self.file), {}).api.keys], ["default", "*"])
 
     def test_each_user_has_a_budget(self):
         result = self.init()
@@ -76,7 +76,7 @@ class NewProjectTests(InitCase):
     def test_operator_covers_all_realms(self):
         self.new()
         realms = {key.name: key.realm for key in load(str(self.file), {}).api.keys}
-        self.assertEqual(realms, {"backend": "default", "operator": ""})
+        self.assertEqual(realms, {"backend": "default", "operator": "*"})
 
     def test_users_may_do_only_what_the_chat_needs(self):
         self.new()
