@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from itertools import batched
@@ -11,8 +12,8 @@ from twisted.internet.task import deferLater
 
 from relay.admin.handlers.stored_channels import StoredChannels
 from relay.admin.pagination import keys_to_scan, name_filter, select_page
+from relay.admin.schema.base import REALM_PATTERN
 from relay.admin.schema.realms import LIST_REALMS, ListRealms, RealmPage, RealmShown
-from relay.store.internal_names import is_internal_realm
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import AdminDispatcher, Caller
@@ -40,7 +41,8 @@ class RealmListOperation:
         matches = name_filter("", request.search)
 
         def is_listed(name: str) -> bool:
-            return caller.realm in ("", name) and matches(name) and not is_internal_realm(name)
+            is_nameable = re.match(REALM_PATTERN, name) is not None  # relay keeps its own data in realms that are not.
+            return is_nameable and caller.realm in ("", name) and matches(name)
 
         candidates = keys_to_scan(usage, "", caller.only_rows)
         names, next_cursor = await select_page(self._hub.clock, candidates, is_listed, request.after, request.limit)

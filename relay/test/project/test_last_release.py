@@ -31,6 +31,7 @@ BROKEN_ON_PURPOSE = {
     "setting PushRule inbox unconfirmed": "`inbox: unconfirmed`",
     "setting Redis api local": "`redis.api`",
     "setting Store keys_api local": "`store.keys_api`",
+    "command relay * --of-realm": "`--of-realm`",
     "command python -m relay.core.fastpath.check": "`python -m relay.core.fastpath.check`",
     "configuration deploy/defaults-1.yaml": "`defaults_version` or `--defaults` with 0 or 1",
     "configuration deploy/docker/relay.yaml": "`confined: false`, as in copies of the image's file",

@@ -105,6 +105,7 @@ async def usage_of(endpoint, tenant):
 async def deleted_realm_is_empty_and_others_are_whole(fleet):
     leaving, staying = await two_tenants(fleet)
     await until_response(lambda: usage_of(fleet.a, leaving), lambda usage: usage == [(2, 2, 1, True, 3)])
+    assert "\x1f" not in "".join(row["name"] for row in (await fleet.c.api("realm.list"))["realms"])
     clients = [await fleet.c.client("bob", {"realm": tenant.name}) for tenant in (leaving, staying)]
 
     await fleet.a.api("realm.delete", realm=leaving.name, confirm=staying.name, expected_status=422)
