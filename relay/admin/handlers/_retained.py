@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.admin.handlers.bodies import describe_body
-from relay.admin.pagination import keys_to_scan, name_filter, select_page
+from relay.admin.pagination import name_filter
 from relay.admin.schema import _retained as schema
 from relay.admin.schema._retained import DeleteRetained, ListRetained, RetainedDeleted, RetainedPage, RetainedShown
 from relay.core.authorization import is_allowed, pattern_reaches, require
@@ -77,8 +77,7 @@ class RetainedValues:
             return may_see is None or (may_see(name) and pattern_reaches(pattern, name))
 
         if isinstance(self._table, LastValueTable):
-            candidates = keys_to_scan(self._table.names(realm), pattern)
-            return await select_page(self._hub.clock, candidates, is_match, after, count)
+            return await self._table.find_names(realm, pattern, is_match, after, count)
         if pattern and not is_pattern(pattern):
             return [pattern] if pattern > after and is_match(pattern) else [], ""
         assert isinstance(self._table, LastValueReader)

@@ -97,10 +97,12 @@ class BaseLastValues(ABC):
         """Note the last value of a channel whose history has just stored it."""
 
     @abstractmethod
-    async def fetch_page(self, realm: str, pattern: str, after: str) -> tuple[Iterable[LastValueEntry], str]:
+    async def fetch_page(
+        self, realm: str, pattern: str, after: str, count: int = 1000
+    ) -> tuple[Iterable[LastValueEntry], str]:
         """Return matching entries after the channel ``after``, sorted, and ``after`` for the next page or "".
 
-        Iterate over them at once. Raises ``RelayError``.
+        ``count`` says how many are wanted, but a page can have any size. Raises ``RelayError``.
         """
 
     @abstractmethod

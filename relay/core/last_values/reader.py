@@ -137,7 +137,9 @@ class LastValueReader(BaseLastValues):
             entry.event.fields = {**(entry.event.fields or {}), kinds.AUDIENCE: value.audience}
         return entry
 
-    async def fetch_page(self, realm: str, pattern: str, after: str) -> tuple[list[LastValueEntry], str]:
+    async def fetch_page(
+        self, realm: str, pattern: str, after: str, count: int = 1000
+    ) -> tuple[list[LastValueEntry], str]:
         page = await self.get_source().read_page(realm, pattern, after)
         entries = [self.entry_of(value) for value in page.values if pattern_reaches(pattern, value.channel)]
         return [entry for entry in entries if entry.event is not None], page.continue_after

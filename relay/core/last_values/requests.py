@@ -257,10 +257,12 @@ class LastValueRequestHandler:
             self._table.completeness.when_caught_up(request_slot)
 
     async def _respond(self, session: Session, message: Message, options: LastValuesOptions) -> None:
+        count = max(1, min(options.limit, self._hub.config.history.page_messages_max))
+        fetch_after = partial(self._table.fetch_page, session.realm.name, message.name, count=count)
         try:
-            entries, page_end = await self._table.fetch_page(session.realm.name, message.name, options.after)
+            entries, page_end = await fetch_after(options.after)
             while page_end and not entries and not session.ended:
-                entries, page_end = await self._table.fetch_page(session.realm.name, message.name, page_end)
+                entries, page_end = await fetch_after(page_end)
         except errors.RelayError as error:
             self._hub.send_error(session, message, error)
             return

@@ -18,13 +18,14 @@ channel refuses a restricted value.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from heapq import heapify, heappop, heappush
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from sortedcontainers import SortedList
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -37,6 +38,7 @@ from relay.interfaces.records import LastValue
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
 from relay.wire.name_table import NameTable
+from relay.wire.names import is_pattern, matches
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -51,9 +53,8 @@ SWEPT_MAX: Final = 10_000
 """The maximum number of expired values removed by one sweep."""
 STALE_EXPIRIES_MAX: Final = 1000
 """Obsolete entries are purged from the expiry heap once it has this many more entries than there are values."""
-NAME_CACHE_S: Final = 10.0
-"""How long the sorted list of names from the first page is reused for later pages."""
 READ_PER_ITERATION: Final = 1000
+EXAMINED_PER_ITERATION: Final = 5000
 
 
 class LastValueTable(BaseLastValues):
@@ -78,13 +79,12 @@ class LastValueTable(BaseLastValues):
         self._read_stored = read_stored
         self._is_time_trusted = is_time_trusted
         self._realms: dict[str, NameTable[LastValueEntry]] = {}
+        self._sorted_names: defaultdict[str, SortedList] = defaultdict(SortedList)
+        """The names in each of those tables, so that a page begins where the last has ended."""
         self._expiries: list[tuple[int, int, LastValueEntry]] = []
         """A heap of (expiry time, change number, entry)."""
         self._commit_records: dict[object, set[ChannelKey]] = {}
         self._corrections = TableCorrections(hub, self)
-        self._cached_names: list[str] = []
-        self._cached_query = "", ""
-        self._cache_expires_at = 0.0
         self._log_throttle = LogThrottle(hub.clock, 60.0)
 
     def start(self) -> None:
@@ -199,6 +199,7 @@ class LastValueTable(BaseLastValues):
         if value is None:
             value = LastValueEntry(realm, name)
             table.put(name, value)
+            self._sorted_names[realm].add(name)
             self.count += 1
 
         self.changes += 1
@@ -237,8 +238,9 @@ class LastValueTable(BaseLastValues):
             self.bytes -= value.size
             value.event = None
             value.number = 0
+            self._sorted_names[realm].remove(name)
             if not len(table):
-                del self._realms[realm]
+                del self._realms[realm], self._sorted_names[realm]
         self.report_committed(realm, name)
 
     def sweep(self) -> None:
@@ -320,31 +322,42 @@ class LastValueTable(BaseLastValues):
             for entries in table.find_in_steps(pattern):
                 yield [entry for entry in entries if pattern_reaches(pattern, entry.name)]
 
-    async def fetch_page(self, realm: str, pattern: str, after: str) -> tuple[Iterable[LastValueEntry], str]:
-        return self._iterate_after(realm, pattern, after), ""
+    async def fetch_page(
+        self, realm: str, pattern: str, after: str, count: int = READ_PER_ITERATION
+    ) -> tuple[Iterable[LastValueEntry], str]:
+        names, next_after = await self.find_names(realm, pattern, partial(pattern_reaches, pattern), after, count)
+        return await self.read(realm, names), next_after
 
-    def _iterate_after(self, realm: str, pattern: str, after: str) -> Iterator[LastValueEntry]:
-        channels = self._sorted_names(realm, pattern, after)
-        remaining = islice(channels, bisect_right(channels, after), None)
-        yield from filter(None, (self.get(realm, name) for name in remaining))
-        self._cached_names = []
+    async def find_names(
+        self, realm: str, pattern: str, predicate: Callable[[str], bool], after: str, count: int
+    ) -> tuple[list[str], str]:
+        """Return the first ``count`` channels after ``after`` that match and satisfy ``predicate``, and the cursor.
 
-    def _sorted_names(self, realm: str, pattern: str, after: str) -> list[str]:
-        """Return the sorted names of the matching channels.
-
-        The list is cached between pages, because sorting a million names takes a second.
+        The cursor is "" if there are no more. An empty ``pattern`` matches every channel.
         """
-        now = self._hub.clock.seconds()
-        if (
-            not after
-            or not self._cached_names
-            or self._cached_query != (realm, pattern)
-            or now >= self._cache_expires_at
-        ):
-            self._cached_names = sorted([entry.name for entry in self.find(realm, pattern)])
-            self._cached_query = realm, pattern
-            self._cache_expires_at = now + NAME_CACHE_S
-        return self._cached_names
+        if pattern and not is_pattern(pattern):
+            is_found = pattern > after and self.get(realm, pattern) is not None and predicate(pattern)
+            return [pattern] if is_found else [], ""
+
+        prefix = pattern.partition("*")[0]
+        needs_matching = pattern not in ("", f"{prefix}**")
+        found: list[str] = []
+        while realm in self._sorted_names:
+            following = self._sorted_names[realm].irange(max(prefix, after), inclusive=(prefix > after, True))
+            for examined_count, name in enumerate(following, 1):
+                if not name.startswith(prefix):
+                    return found, ""
+                if (not needs_matching or matches(pattern, name)) and predicate(name):
+                    if len(found) == count:
+                        return found, found[-1]
+                    found.append(name)
+                if examined_count == EXAMINED_PER_ITERATION:
+                    after = name
+                    break
+            else:
+                break
+            await deferLater(self._hub.clock, 0)  # The names may change meanwhile, so the iterator is not kept.
+        return found, ""
 
     async def count_by_realm(self) -> dict[str, int]:
         return {realm: len(table.names()) for realm, table in self._realms.items() if table.names()}

@@ -6,6 +6,7 @@ import sqlite3
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
@@ -212,36 +213,46 @@ class QueryTests(SynchronousTestCase):
         self.assertEqual(request_last_values(core, ann, "a.*", limit=2), ({"a.0": b"a.0", "a.1": b"a.1"}, "a.1"))
         self.assertEqual(request_last_values(core, ann, "a.3"), ({"a.3": b"a.3"}, ""))
 
-    def test_pages_share_one_name_listing(self) -> None:
-        self.patch(last_values, "NAME_CACHE_S", 600.0)
+    def test_pages_of_two_readers_examine_each_name_about_once(self) -> None:
+        core = core_with_last_values()
+        ann = core.connect("ann")
+        for number in range(100, 200):
+            publish_retained(ann, f"a.{number}", b"1")
+            publish_retained(ann, f"b.{number}", b"1")
+        examined: list[str] = []
+        self.patch(last_values, "pattern_reaches", lambda pattern, name: examined.append(name) or True)
+
+        cursors = {"a.*": "", "b.*": ""}
+        for _ in range(10):
+            for pattern, after in cursors.items():
+                values, cursors[pattern] = request_last_values(core, ann, pattern, after=after, limit=10)
+                self.assertEqual(len(values), 10)
+        self.assertEqual(cursors, {"a.*": "", "b.*": ""})
+        self.assertLessEqual(len(examined), 220)
+
+    def test_later_page_has_the_changes_since_the_first(self) -> None:
+        core = core_with_last_values()
+        ann = core.connect("ann")
+        for number in range(10, 15):
+            publish_retained(ann, f"a.{number}", b"old")
+        _, after = request_last_values(core, ann, "a.*", limit=2)
+        for name, body in (("a.12", b"new"), ("a.13", b""), ("a.15", b"added")):
+            publish_retained(ann, name, body)
+        expected = {"a.12": b"new", "a.14": b"old", "a.15": b"added"}
+        self.assertEqual(request_last_values(core, ann, "a.*", after=after), (expected, ""))
+
+    def test_search_with_few_matches_lets_the_reactor_run(self) -> None:
+        self.patch(last_values, "EXAMINED_PER_ITERATION", 10)
         core = core_with_last_values()
         ann = core.connect("ann")
         for number in range(10, 40):
-            publish_retained(ann, f"a.{number}", b"old")
-        table = core.router.last_values
-        lookups: list[str] = []
-        find = table.find
+            publish_retained(ann, f"a.{number}.{'rare' if number in (19, 20, 39) else 'usual'}", b"1")
+        search = Deferred.fromCoroutine(core.router.last_values.find_names("default", "a.*.rare", bool, "", 5))
+        self.assertNoResult(search)
+        publish_retained(ann, "a.20.rare", b"")
+        core.pass_time(0.1)
+        self.assertEqual(self.successResultOf(search), (["a.19.rare", "a.39.rare"], ""))
 
-        def recording_find(realm: str, pattern: str) -> list[last_values.LastValueEntry]:
-            lookups.append(pattern)
-            return find(realm, pattern)
-
-        self.patch(table, "find", recording_find)
-        values, after = request_last_values(core, ann, "a.*", limit=10)
-        publish_retained(ann, "a.20", b"new")
-        publish_retained(ann, "a.21", b"")
-        while after:
-            more, after = request_last_values(core, ann, "a.*", limit=10, after=after)
-            values |= more
-        self.assertEqual((len(values), values["a.20"], "a.21" in values, lookups), (29, b"new", False, ["a.*"]))
-
-        after = request_last_values(core, ann, "a.*", limit=10)[1]
-        publish_retained(ann, "a.99", b"late")
-        core.pass_time(600)
-        self.assertIn("a.99", request_last_values(core, core.connect("bob"), "a.*", after=after)[0])
-
-
-class OnDiskTests(SynchronousTestCase):
     def test_publisher_is_acknowledged_after_storing(self) -> None:
         disk = FakeLastValueStore()
         verifyObject(ILastValues, disk)
