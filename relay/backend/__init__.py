@@ -13,6 +13,8 @@ It needs no Twisted. ``Backend`` blocks, and ``AsyncBackend`` is for asyncio. ``
     api, async_api              the two back ends, which send messages and create game rooms
     _tokens                     signs tokens for both
     _operations                 builds their requests and reads the replies
+    batch                       collects many messages for one request
+    _realms                     keeps requests and tokens in the same realm
     _options                    refuses misspelt options
     results                     the values that they return
     transport, async_transport  send HTTP requests and reuse connections
@@ -30,6 +32,7 @@ It needs no Twisted. ``Backend`` blocks, and ``AsyncBackend`` is for asyncio. ``
 
 from relay.backend.api import Backend
 from relay.backend.async_api import AsyncBackend
+from relay.backend.batch import Batch, BatchError
 from relay.backend.outbox import Outbox
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList, RoomSummary
 from relay.backend.webhooks import verify_webhook
@@ -40,6 +43,8 @@ from relay.wire.names import to_segment
 __all__ = [
     "AsyncBackend",
     "Backend",
+    "Batch",
+    "BatchError",
     "Cancellation",
     "CreatedRoom",
     "Enqueued",

@@ -12,6 +12,7 @@ from relay.backend import _operations
 from relay.backend._http import HttpSettings
 from relay.backend._operations import JobFollower, Operation
 from relay.backend._tokens import TokenSigner
+from relay.backend.batch import Batch, BatchSending, Result
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList
 from relay.backend.transport import HttpTransport
 from relay.errors import RelayError
@@ -116,6 +117,24 @@ class Backend(TokenSigner):
             queue, value, name, delay_s, deliver_at, cancel_key, track, handle_secret, options
         )
         return _run(self, operation)
+
+    def batch(self) -> Batch:
+        """Return an empty batch, in which to collect many messages for ``send``."""
+        return Batch(self._api_key)
+
+    def send(self, batch: Batch) -> list[Result]:
+        """Send the messages of a batch in order, and return their results. The batch is empty afterwards.
+
+        A large batch takes several requests. It is no transaction: if some messages fail, the others are sent, and
+        this raises ``BatchError``, which has the outcome of each.
+        """
+        sending = BatchSending(batch)
+        for request in sending.requests():
+            try:
+                sending.read_reply(self.request(request.operation, **request.fields))
+            except RelayError as error:
+                sending.fail(error)
+        return sending.results()
 
     def cancel(
         self, queue: str, offset: int, *, cancel_key: str | None = None, running: bool = False, node: str = ""

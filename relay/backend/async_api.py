@@ -13,6 +13,7 @@ from relay.backend import _operations
 from relay.backend._http import HttpSettings
 from relay.backend._operations import JobFollower, Operation
 from relay.backend._tokens import TokenSigner
+from relay.backend.batch import Batch, BatchSending, Result
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList
 from relay.errors import ConfigError, RelayError
 from relay.util.extras import install_hint
@@ -22,9 +23,9 @@ from relay.wire.job_tracking import WAIT_S_MAX, Cancellation, JobStatus
 class AsyncBackend(TokenSigner):
     """A back end's access to relay from asyncio. It needs the extra ``async-backend``.
 
-    It has the arguments, methods and errors of ``Backend``. Await every method except ``realm``, ``token`` and
-    ``subscription_token``, which make no request, and ``follow_job``, which is for ``async for``. A call that you
-    cancel may still take effect.
+    It has the arguments, methods and errors of ``Backend``. Await every method except ``realm``, ``batch``, ``token``
+    and ``subscription_token``, which make no request, and ``follow_job``, which is for ``async for``. A call that
+    you cancel may still take effect.
 
     Create one instance and reuse it, even in several event loops. Each loop has its own connections, which are closed
     when ``asyncio.run`` ends. A loop sends up to 100 requests at once, not counting those for the status of jobs. A
@@ -85,6 +86,20 @@ class AsyncBackend(TokenSigner):
             queue, value, name, delay_s, deliver_at, cancel_key, track, handle_secret, options
         )
         return await _run(self, operation)
+
+    def batch(self) -> Batch:
+        """Return an empty batch, in which to collect many messages for ``send``."""
+        return Batch(self._api_key)
+
+    async def send(self, batch: Batch) -> list[Result]:
+        """Send the messages of a batch in order, and return their results. The batch is empty afterwards."""
+        sending = BatchSending(batch)
+        for request in sending.requests():
+            try:
+                sending.read_reply(await self.request(request.operation, **request.fields))
+            except RelayError as error:
+                sending.fail(error)
+        return sending.results()
 
     async def cancel(
         self, queue: str, offset: int, *, cancel_key: str | None = None, running: bool = False, node: str = ""

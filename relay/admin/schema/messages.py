@@ -212,6 +212,7 @@ class Step(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown
     publish: Annotated[Publish | UnsetType, field(1, "a `publish` request")] = UNSET
     push: Annotated[Push | UnsetType, field(2, "a `push` request")] = UNSET
     call: Annotated[Call | UnsetType, field(3, "a `call` request")] = UNSET
+    enqueue: Annotated[EnqueueRequest | UnsetType, field(4, "an `enqueue` request")] = UNSET
 
     def redacted(self) -> Step:
         """Remove the body and metadata, for logging."""
@@ -235,6 +236,7 @@ class Stepped(Reply, frozen=True, kw_only=True, omit_defaults=True):
     publish: Annotated[Published | UnsetType, field(1, "the result of `publish`")] = UNSET
     push: Annotated[Pushed | UnsetType, field(2, "the result of `push`")] = UNSET
     call: Annotated[Called | UnsetType, field(3, "the result of `call`")] = UNSET
+    enqueue: Annotated[Pushed | UnsetType, field(5, "the result of `enqueue`")] = UNSET
     error: Annotated[Failed | UnsetType, field(4, "the error, if the step failed")] = UNSET
 
 
@@ -286,7 +288,7 @@ BROADCAST: Final = Operation(
 )
 BATCH: Final = Operation(
     name="batch",
-    about="Send several publish, push and call requests at once.",
+    about="Send several publish, push, enqueue and call requests at once.",
     request=Batch,
     reply=Batched,
     permission="publish",
