@@ -233,6 +233,7 @@ class JobCommands:
         limits = self._hub.config.queue_limits
         return await find_jobs(
             queue,
+            self._hub.undo_filters,
             state=command.state,
             search=command.search,
             search_errors=command.search_errors,
@@ -243,7 +244,7 @@ class JobCommands:
         )
 
     async def _show(self, queue: Queue, command: JobCommand) -> Result:
-        return await show_job(queue, command.offset) or {}
+        return await show_job(queue, command.offset, self._hub.undo_filters) or {}
 
     async def _list_workers(self, queue: Queue, command: JobCommand) -> Result:
         return list_workers(queue, command.after_worker, command.limit)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections import Counter
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Raw
@@ -24,6 +25,7 @@ from relay.interfaces.records import QueueItem, is_end
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.internode import node_of
+from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
@@ -33,6 +35,8 @@ EXAMINED_BYTES_MAX: Final = 16_777_216
 READ_COUNT_MAX: Final = 250
 """The most jobs in one read. Redis serves no other client during a read."""
 READ_BYTES: Final = 262_144
+
+UndoFilters = Callable[[Message], Message]
 
 
 async def load_item(queue: Queue, number: int, is_dead: bool = False) -> QueueItem | None:
@@ -62,17 +66,18 @@ def state_of(queue: Queue, item: QueueItem, now_ms: int) -> str:
     return "retrying" if item.deliveries else "delayed"
 
 
-async def show_job(queue: Queue, number: int) -> dict[str, Any] | None:
+async def show_job(queue: Queue, number: int, undo_filters: UndoFilters) -> dict[str, Any] | None:
     """Describe one job or dead letter, or return None if there is none with this number."""
     item = await load_item(queue, number)
     if item is not None:
-        return _describe_job(queue, item, state_of(queue, item, queue.registry.now_ms()))
+        return _describe_job(queue, item, state_of(queue, item, queue.registry.now_ms()), undo_filters)
     item = await load_item(queue, number, is_dead=True)
-    return None if item is None else _describe_job(queue, item, "dead")
+    return None if item is None else _describe_job(queue, item, "dead", undo_filters)
 
 
 async def find_jobs(
     queue: Queue,
+    undo_filters: UndoFilters,
     *,
     state: str,
     search: str,
@@ -94,6 +99,7 @@ async def find_jobs(
     listed_bytes = 0
     examined = 0
     examined_bytes = 0
+    inflated_bytes = 0
 
     while examined < EXAMINED_MAX and examined_bytes < EXAMINED_BYTES_MAX:
         if examined:
@@ -105,39 +111,55 @@ async def find_jobs(
 
         now_ms = queue.registry.now_ms()
         for item in items:
-            if len(jobs) == limit or listed_bytes >= bytes_max:
-                return {"jobs": jobs, "next": after, "examined": examined}
+            if len(jobs) == limit or listed_bytes >= bytes_max or inflated_bytes >= EXAMINED_BYTES_MAX:
+                return {"jobs": jobs, "next": after, "examined": examined, "counts": dict(states)}
             after = item.number
             examined += 1
             examined_bytes += len(item.frame)
             item_state = "dead" if is_dead else state_of(queue, item, now_ms)
-            is_match = state in ("", item_state) and (not search or _contains(item, search, search_errors))
+            is_match = state in ("", item_state)
+            if is_match and search:
+                stored = _read_plain(item, undo_filters)
+                inflated_bytes += max(0, len(stored.body) - len(item.frame)) if stored else 0
+                is_match = stored is not None and _contains(item, stored, search, search_errors)
             if is_match and only_counts:
                 states[item_state] += 1
             elif is_match:
-                jobs.append(_describe_job(queue, item, item_state))
-                listed_bytes += len(item.frame)
+                jobs.append(_describe_job(queue, item, item_state, undo_filters))
+                listed_bytes += max(len(item.frame), len(jobs[-1]["data"]) * 3 // 4)
         if is_end(items, count):
             after = 0
             break
     return {"jobs": jobs, "next": after, "examined": examined, "counts": dict(states)}
 
 
-def _contains(item: QueueItem, search: str, search_errors: bool) -> bool:
-    """Return whether a job's body, name, sender, ordering key or reason contains the case-folded ``search``."""
+def _read_plain(item: QueueItem, undo_filters: UndoFilters) -> Message | None:
+    """Return a job as its handler gets it, without transfer filters such as gzip, or None if it is damaged."""
     try:
         stored = decode_frame(item.frame)
-    except errors.RemoteProtocolError:
-        return False  # A damaged job has no text. It is still listed without a search.
+        return undo_filters(stored) if stored.get(kinds.FILTERS) else stored
+    except errors.RemoteProtocolError, errors.FilterError:
+        return None
+
+
+def _contains(item: QueueItem, stored: Message, search: str, search_errors: bool) -> bool:
+    """Return whether a job's body, name, sender, ordering key or reason contains the case-folded ``search``."""
     body = stored.body.decode(errors="replace")
     texts = [body, stored.name, stored.get(kinds.FROM_USER, ""), item.ordering_key, item.reason]
+    if stored.codec == kinds.JSON and "\\u" in body:
+        # Python writes ü as \u00fc, and an emoji as two such escapes, which UTF-16 joins.
+        unescaped = body.encode("raw_unicode_escape").decode("raw_unicode_escape", "replace")
+        texts.append(unescaped.encode("utf-16", "surrogatepass").decode("utf-16", "replace"))
     if search_errors:
         texts.append(_last_error_of(item))
     return any(search in text.casefold() for text in texts)
 
 
-def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
+def _describe_job(queue: Queue, item: QueueItem, state: str, undo_filters: UndoFilters) -> dict[str, Any]:
     description = describe_item(item)
+    stored = _read_plain(item, undo_filters)
+    if stored is not None:
+        description["data"] = b64encode(stored.body).decode()
     description["state"] = state
     metadata = _senders_metadata(item)
     if metadata:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import random
 
 from twisted.logger import capturedLogs, formatEvent
@@ -56,6 +58,11 @@ class FindTests(JobCase):
         self.enqueue("other")
         offsets = [self.enqueue("für ÄNNE"), self.enqueue(name="mail.änne"), self.enqueue(ordering_key="Änne")]
         self.assertEqual(self.found(search="änNe"), offsets)
+
+    def test_search_covers_escaped_json(self):
+        data = base64.b64encode(json.dumps("MÜLLER 🍵").encode()).decode()
+        offset = self.execute("enqueue", data=data, codec="json").offset
+        self.assertEqual(self.found(search="müller 🍵"), [offset])
 
     def test_pages_follow_each_other(self):
         offsets = [self.enqueue() for _ in range(4)]
