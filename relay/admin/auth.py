@@ -310,7 +310,7 @@ class ApiKeyAuthenticator:
         if original is None:
             return await self._refuse(address, rejection)
 
-        result = self._refresh_caller(original, address, client) or self._refuse(address, rejection)
+        result = self._refresh_caller(original, address, client)
         return result if isinstance(result, Caller) else await result
 
     def _redeem_for_peer(self, request: tuple[bytes, bool]) -> KeyHolder | None:
@@ -327,7 +327,7 @@ class ApiKeyAuthenticator:
             del self._issued[key_hash]
         return issued
 
-    def _refresh_caller(self, original: Caller, address: str, client: bool) -> Caller | Awaitable[Caller] | None:
+    def _refresh_caller(self, original: Caller, address: str, client: bool) -> Caller | Awaitable[Caller]:
         """Identify a caller again by its original credential."""
         if self._is_signed_out(original):
             return self._refuse(address, SIGNED_OUT)
@@ -336,7 +336,7 @@ class ApiKeyAuthenticator:
 
         current = self._callers_by_source.get(original.source) if original.source else original
         if current is None:
-            return None
+            return self._refuse(address, KEY_REVOKED)
         return attrs.evolve(current, address=address, expires_at=original.expires_at, login_id=original.login_id)
 
     async def _refresh_token_holder(self, original: Caller, address: str, client: bool) -> Caller:

@@ -64,9 +64,10 @@ def make(file: str, as_json: bool) -> int:
     default="publish",
     help="Role in the configuration that is printed or added. With --json alone, you write that entry yourself.",
 )
+@click.option("--realm", default="default", help='The key\'s realm, or "*" to let it name any. [default: default]')
 @click.option("--add-to", "file", type=click.Path(dir_okay=False), help="Add the hash to this configuration file.")
 @click.option("--json", "as_json", is_flag=True, help='Print {"key": …, "hash": …}.')
-def api(name: str, role: str, file: str | None, as_json: bool) -> None:
+def api(name: str, role: str, realm: str, file: str | None, as_json: bool) -> None:
     """Create an HTTP API key for the application NAME, and print the configuration to add to the node.
 
     The key is printed only once and is not stored. A running node accepts it once it has reloaded its configuration.
@@ -78,12 +79,15 @@ def api(name: str, role: str, file: str | None, as_json: bool) -> None:
 
     new_key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
     key_hash = hash_of(new_key)
+    entry = {"name": name, "role": role, "hash": key_hash}
+    if realm != "default":
+        entry["realm"] = realm
     if file is not None:
         try:
-            add_api_key(file, {"name": name, "role": role, "hash": key_hash})
+            add_api_key(file, entry)
         except (ConfigError, OSError) as error:
             if not as_json:
-                _print_key_with_section(new_key, name, role, key_hash)
+                _print_key_with_section(new_key, entry)
             raise click.ClickException(f"{error}; add the key by hand, and reload or restart the node") from None
 
     if as_json:
@@ -92,17 +96,19 @@ def api(name: str, role: str, file: str | None, as_json: bool) -> None:
         echo(f"{new_key}\n\nSave this key now. {file} has only its hash, which a reload applies.", multiline=True)
         _explain_session_listeners(role)
     else:
-        _print_key_with_section(new_key, name, role, key_hash)
+        _print_key_with_section(new_key, entry)
 
 
-def _print_key_with_section(new_key: str, name: str, role: str, key_hash: str) -> None:
-    section = f"api:\n  keys:\n    - {{name: {json.dumps(name)}, role: {role}, hash: {key_hash}}}"
+def _print_key_with_section(new_key: str, entry: dict[str, str]) -> None:
+    realm = f", realm: {json.dumps(entry['realm'])}" if "realm" in entry else ""
+    fields = f"name: {json.dumps(entry['name'])}, role: {entry['role']}{realm}, hash: {entry['hash']}"
+    section = f"api:\n  keys:\n    - {{{fields}}}"
     echo(
         f"{new_key}\n\nSend it as `Authorization: Bearer KEY`. Add this to the configuration:\n\n{section}",
         multiline=True,
     )
     echo("\n# If the file already has api or keys, put the rest below that line.", multiline=True)
-    _explain_session_listeners(role)
+    _explain_session_listeners(entry["role"])
 
 
 def _explain_session_listeners(role: str) -> None:

@@ -31,7 +31,7 @@ from relay.core.auth.dynamic import is_authenticator
 from relay.core.authorization import is_allowed
 from relay.core.observers import MessageObserver
 from relay.errors import LimitExceeded, RelayError
-from relay.util.redaction import redact, redact_bytes
+from relay.util.redaction import MASK, is_secret_name, redact, redact_bytes
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import matches
@@ -54,7 +54,7 @@ TICK_S: Final = 1.0
 CHANNEL_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE, kinds.HISTORY))
 PROCEDURE_KINDS: Final = frozenset((kinds.PULL, kinds.PUSH, kinds.REGISTER, kinds.UNREGISTER))
 QUEUE_KINDS: Final = frozenset((kinds.CONSUME, kinds.UNCONSUME, kinds.ACK, kinds.NACK, kinds.QUEUE_KIND))
-DISPLAYED_FIELDS: Final = (kinds.USER, kinds.SESSION, kinds.QUEUE, kinds.TRACEPARENT)
+DISPLAYED_FIELDS: Final = (kinds.USER, kinds.SESSION, kinds.QUEUE, kinds.TRACEPARENT, kinds.METADATA)
 TRACED_KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, kinds.BIND}
 """The frame kinds that are traced. A reply is recorded as a step of its request."""
 PAYLOAD_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.PULL, kinds.PUSH))
@@ -92,6 +92,7 @@ class MessageTrace:
         "is_compressed",
         "is_finished",
         "is_origin",
+        "is_retained",
         "kind",
         "last_step_s",
         "may_show_reply",
@@ -111,6 +112,7 @@ class MessageTrace:
         self.body = message.body
         self.codec = message.codec
         self.is_compressed = not CHECKSUM_FILTERS.issuperset(message.get(kinds.FILTERS) or ())
+        self.is_retained = message.kind == kinds.PUBLISH and bool(message.flags & kinds.RETAINED)
         self.seq = message.seq
         self.fields = {field: message.get(field, "") for field in DISPLAYED_FIELDS}
         self.user = user
@@ -586,8 +588,20 @@ class MessageTracer(MessageObserver):
             skipped=skipped,
             trace_id=parent.trace_id if parent is not None else "",
             reply=None if trace.reply is None else _describe_reply(trace.reply, subscriber),
+            retained=trace.is_retained,
+            metadata=_describe_metadata(trace),
             **body_fields,
         )
+
+
+def _describe_metadata(trace: MessageTrace) -> dict[str, str]:
+    """Return the sender's metadata without credentials. Only a publication's values are meant for many to read."""
+    is_public = trace.kind in (kinds.PUBLISH, kinds.EVENT)
+    return {
+        redact(name): redact(value) if is_public and not is_secret_name(name) else MASK
+        for name, value in (trace.fields[kinds.METADATA] or {}).items()
+        if not name.startswith("relay.")
+    }
 
 
 def _body_fields(trace: MessageTrace, subscriber: TraceSubscriber) -> dict[str, Any]:

@@ -75,6 +75,11 @@ EXAMPLES: Final[dict[str, Schema]] = {
     "push": {"name": "order.ready", "user": "ann", "body": {"order": 17}},
     "enqueue": {"queue": "mails", "body": {"to": "ann"}},
     "call": {"name": "price.of", "body": {"item": "tea"}},
+    "batch": {"steps": [{"publish": {"channel": "room.1", "text": "hi"}}]},
+    "kv.save": {"name": "prices", "text": '{"tea": 200}'},
+    "session.end": {"user": "ann"},
+    "session.refresh": {"user": "ann"},
+    "token.revoke": {"user": "ann"},
 }
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from http import HTTPStatus
-from typing import Final
+from typing import Final, get_args, get_type_hints
 
 import msgspec
 import msgspec.inspect as inspect
@@ -110,6 +110,8 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
             if repr(regex)[1:-1] in detail:
                 detail = explanation
                 break
+        else:
+            detail = _describe_field(path, request_type) or detail
 
     invalid_choice = _INVALID_ENUM.fullmatch(detail)
     if invalid_choice is not None:
@@ -132,6 +134,15 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
         outcome="not_done",
         at=path or "$",
     )
+
+
+def _describe_field(path: str, request_type: type[msgspec.Struct]) -> str:
+    """Say what a field of the request is for, which helps more than its regular expression, or return ""."""
+    for name, annotation in get_type_hints(request_type, include_extras=True).items():
+        if path == f"$.{name}":
+            descriptions = [meta.description for meta in get_args(annotation)[1:] if meta.description]
+            return f"{name} is not valid; expected: {descriptions[0]}" if descriptions else ""
+    return ""
 
 
 def _allowed_values(message: str, request_type: type[msgspec.Struct]) -> str:

@@ -69,6 +69,8 @@ class TraceShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     reply: Annotated[
         ReplyShown | None, field(21, "the reply to a call; absent for authenticators and the node's own procedures")
     ] = None
+    retained: Annotated[bool, field(22, "true: it was published as the channel's last value")] = False
+    metadata: Annotated[dict[str, str], field(23, "its metadata, whose values are shown only for a publication")] = {}
     node: Annotated[str, NODE] = ""
 
 

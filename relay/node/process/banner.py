@@ -114,7 +114,7 @@ def _sign_in_hint(config: Config, path: str) -> str:
     if not path:
         return f"needs an API key: {command} init writes a file with one; start again with that file"
 
-    add_key = f"{command} key api operator --role admin --add-to {shlex.quote(os.path.abspath(path))}"
+    add_key = f'{command} key api operator --role admin --realm="*" --add-to {shlex.quote(os.path.abspath(path))}'
     if not IS_POSIX:
         return f"needs an API key: {add_key}  # and then start the node again"
     return f"needs an API key: {add_key} && kill -HUP {os.getpid()}"

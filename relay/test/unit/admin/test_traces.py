@@ -19,6 +19,7 @@ from relay.core.permissions import permissions_for
 from relay.errors import BadBody, LimitExceeded
 from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase
+from relay.util.redaction import MASK
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -57,6 +58,15 @@ class TraceTests(ApiCase):
 
     def steps(self, trace: TraceShown) -> list[tuple[str, int]]:
         return [(step.step, step.count) for step in trace.steps]
+
+    def test_metadata_is_masked_unless_it_is_a_publications_and_no_secret(self):
+        follower = self.follow()
+        metadata = {"shop": "north", "password": "hunter2"}
+        self.json("publish", msgspec.json.encode({"channel": "news", "metadata": metadata}))
+        self.json("push", msgspec.json.encode({"name": "hi", "user": "ann", "metadata": metadata}))
+        self.core.clock.advance(1)
+        shown = {trace.kind: trace.metadata for trace in follower.received}
+        self.assertEqual(shown, {"publish": metadata | {"password": MASK}, "push": dict.fromkeys(metadata, MASK)})
 
     def trace_refused_call(self, name, **procedures):
         self.bob.send(kinds.REGISTER, name)
