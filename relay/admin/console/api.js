@@ -12,6 +12,9 @@ import { parse, stringify } from "./json.js";
 /** @import {Replies, Requests} from "./operations.js" */
 
 const STORAGE_KEY = "relay-console";
+/** How long to wait for data. A node that hangs must not look as if nothing had changed. */
+const READ_MS = 15_000;
+const CHANGE_MS = 120_000;
 
 /**
  * Whether the site that serves the console has signed the user in, so that there is no key. The node sets this.
@@ -22,7 +25,8 @@ export const SITE_LOGIN = false;
 /** Which requests carry the browser's cookies and passwords. */
 export const CREDENTIALS = SITE_LOGIN ? "same-origin" : "omit";
 
-/** @typedef {{key: string, who: string, may: string[]}} Login */
+/** @typedef {{key: string, who: string, may: string[], realm: string}} Login */
+/** @typedef {"done" | "partly" | "refused" | "unknown"} Outcome */
 
 /** @type {Login | undefined} */
 let login;
@@ -32,15 +36,22 @@ export class Problem extends Error {
   /**
    * @param {string} message
    * @param {number} status the HTTP status, or 0 if there was no response
+   * @param {Outcome} [outcome] what became of the request
    */
-  constructor(message, status) {
+  constructor(message, status, outcome = "refused") {
     super(message);
     this.status = status;
+    this.outcome = outcome;
   }
 }
 
-/** Fires `out` when the node no longer accepts the key. */
+const noResponse = () => new Problem("The node is not responding.", 0, "unknown");
+
+/** Fires `out`, with the reason, when the node no longer accepts the key, and `changed` when its permissions change. */
 export const authEvents = new EventTarget();
+
+/** The address of the API, which may be below a proxy's prefix. */
+export const API_URL = new URL("./api/v1/", location.href).href;
 
 /**
  * @param {string} path
@@ -52,36 +63,48 @@ async function post(path, request, key, signal) {
   /** @type {Record<string, string>} */
   const headers = { "Content-Type": "application/json", "Relay-Bodies": "verbatim" };
   if (key) headers.Authorization = `Bearer ${key}`;
-  /** @type {Response} */
-  let answer;
-  try {
-    answer = await fetch(`./api/v1/${path}`, { method: "POST", headers, body: stringify(request), credentials: CREDENTIALS, signal });
-  } catch {
-    throw new Problem("The node is not responding.", 0);
-  }
+  const answer = await fetch(API_URL + path, { method: "POST", headers, body: stringify(request), credentials: CREDENTIALS, signal }).catch(() => undefined);
+  if (!answer) throw noResponse();
   if (answer.ok) return answer;
-  const value = await answer.json().catch(() => ({ detail: `The node responded with ${answer.status} ${answer.statusText}` }));
-  throw new Problem(withNodeNames(value.detail ?? value.title), answer.status);
+  const { detail, outcome } = (await answer.json().catch(() => undefined)) ?? {};
+  // A proxy that reports an error may have passed the request on.
+  const isUnknown = detail ? outcome === "unknown" : answer.status >= 500;
+  throw new Problem(withNodeNames(detail ?? `The node responded with ${answer.status} ${answer.statusText}`), answer.status, isUnknown ? "unknown" : "refused");
 }
 
 /**
- * Run an operation and return its reply.
+ * Make a request with the current login, and return its reply.
+ * @param {string} path @param {unknown} request @param {number} timeoutMs
+ */
+async function exchange(path, request, timeoutMs) {
+  const used = login;
+  try {
+    const answer = await post(path, request, used?.key ?? "", AbortSignal.timeout(timeoutMs));
+    return parse(await answer.text());
+  } catch (error) {
+    if (!(error instanceof Problem)) throw noResponse();
+    // The answer to an earlier login's request must not end the present one.
+    if (error.status === 401 && used && used === login) {
+      forgetLogin();
+      authEvents.dispatchEvent(new CustomEvent("out", { detail: error.message }));
+    }
+    throw error;
+  }
+}
+
+/**
+ * Run an operation and return its reply. One that changes something goes through `send` in actions.js.
  * @template {keyof Requests & keyof Replies} Name
  * @param {Name} name
  * @param {Requests[Name]} request
  * @returns {Promise<Replies[Name]>}
  */
-export async function ask(name, request) {
-  try {
-    return parse(await (await post(name, request, login?.key ?? "")).text());
-  } catch (error) {
-    if (error instanceof Problem && error.status === 401) {
-      forgetLogin();
-      authEvents.dispatchEvent(new Event("out"));
-    }
-    throw error;
-  }
-}
+export const ask = (name, request) => exchange(name, inRealm(request), READ_MS).catch((error) => {
+  throw Object.assign(error, { outcome: "refused" }); // Nothing has changed, even if the reply was lost.
+});
+
+/** Like `ask`, for `send`. @param {string} name @param {object} request */
+export const change = (name, request) => exchange(name, inRealm(request), CHANGE_MS);
 
 /** Return the status of all nodes. It is empty for a key that is limited to a realm, which may not read it. */
 export const clusterStatus = () => ask("cluster.status", {}).catch((error) => {
@@ -99,7 +122,7 @@ export const clusterStatus = () => ask("cluster.status", {}).catch((error) => {
  */
 export async function follow(name, request, signal, each) {
   try {
-    const { body } = await post(name, request, login?.key ?? "", signal);
+    const { body } = await post(name, inRealm(request), login?.key ?? "", signal);
     if (!body) return;
     // Events are separated by a blank line. Lines that start with a colon are keep-alives.
     const reader = body.pipeThrough(new TextDecoderStream()).getReader();
@@ -131,6 +154,18 @@ export const may = (permission) => login?.may.includes(permission) ?? false;
 /** Return the name of the signed-in caller. */
 export const who = () => login?.who ?? "";
 
+/** Return the only realm that the login may name, or "" if it may choose. */
+export const ownRealm = () => (login?.realm === "*" ? "" : login?.realm ?? "");
+
+/** Return the realm in which the console acts, or * for all. It precedes the # in the URL, so that every link keeps it. */
+export const realm = () => ownRealm() || new URLSearchParams(location.search).get("realm") || "default";
+
+/** Name the realm in a request, unless that names another. @template {object} Request @param {Request} request */
+export const inRealm = (request) => ({ realm: realm(), ...request });
+
+/** Return the temporary key. */
+export const temporaryKey = () => login?.key ?? "";
+
 /** Restore the login stored in this browser. Return false if there is none. */
 export function restoreLogin() {
   try {
@@ -147,13 +182,28 @@ export function restoreLogin() {
  */
 export async function signIn(key) {
   /** @type {Login} */
-  const found = await (await post("login", {}, key)).json();
+  const found = await (await post("login", {}, key, AbortSignal.timeout(READ_MS))).json();
   if (!found.may.includes("read")) {
     const credential = SITE_LOGIN ? "login" : "key";
     throw new Problem(`This ${credential} can only ${found.may.join(", ")}. The console needs a ${credential} with the role read, operate or admin.`, 403);
   }
   login = found;
-  if (!SITE_LOGIN) localStorage.setItem(STORAGE_KEY, JSON.stringify(found));
+  storeLogin();
+}
+
+function storeLogin() {
+  if (!SITE_LOGIN) localStorage.setItem(STORAGE_KEY, JSON.stringify(login));
+}
+
+/** Ask the node what the login may do now, because a reload of the configuration can change its key's role or realm. */
+export async function reviewLogin() {
+  const used = login;
+  /** @type {Login} */
+  const { may, realm } = await exchange("whoami", {}, READ_MS);
+  if (!used || used !== login || `${may} ${realm}` === `${used.may} ${used.realm}`) return;
+  Object.assign(used, { may, realm });
+  storeLogin();
+  authEvents.dispatchEvent(new Event("changed"));
 }
 
 /** Forget this tab's key, and delete it from the storage unless another tab has stored a newer one. */
@@ -173,7 +223,7 @@ export async function signOut() {
   localStorage.removeItem(STORAGE_KEY);
   try {
     /** @type {{missing: {node: string}[]}} */
-    const { missing } = await (await post("logout", {}, key)).json();
+    const { missing } = await (await post("logout", {}, key, AbortSignal.timeout(READ_MS))).json();
     const nodes = missing.map(({ node }) => `node ${node}`).join(", ");
     return nodes && withNodeNames(`You are signed out, but the sign-in may still work on ${nodes}, which did not answer.`);
   } catch (error) {
@@ -183,9 +233,5 @@ export async function signOut() {
   }
 }
 
-// Another tab has signed out. This one may have a login of its own, which has to end too.
-window.addEventListener("storage", (event) => {
-  if (event.key !== STORAGE_KEY || event.newValue !== null || !login?.key) return;
-  void signOut();
-  authEvents.dispatchEvent(new Event("out"));
-});
+/** Tells the other tabs that the user has pressed "Sign out". They may have logins of their own, which have to end too. */
+export const signOuts = new BroadcastChannel(STORAGE_KEY);

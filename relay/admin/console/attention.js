@@ -1,6 +1,6 @@
 /** The card that opens the Overview: problems of the nodes, ineffective access settings, overdue jobs, dead letters and bridges that are down or stalled. */
 
-import { ask, clusterStatus } from "./api.js";
+import { ask, clusterStatus, realm } from "./api.js";
 import { h, marked, named, update } from "./dom.js";
 import { count, duration, heldBack, several, since, withNodeNames } from "./format.js";
 import { Reader } from "./reader.js";
@@ -35,6 +35,11 @@ async function latestError() {
   return error;
 }
 
+/** @param {"overdue" | "dead"} order */
+async function worstQueues(order) {
+  return realm() === "*" ? { queues: [], warning: "Choose one realm to check its queues." } : ask("queue.list", { order, limit: QUEUES_MAX });
+}
+
 export class Attention extends Reader {
   constructor() {
     super(5000, "status");
@@ -45,8 +50,8 @@ export class Attention extends Reader {
   async load() {
     const [{ troubles, views }, overdue, dead, { bridges }, error] = await Promise.all([
       clusterStatus(),
-      ask("queue.list", { order: "overdue", limit: QUEUES_MAX }),
-      ask("queue.list", { order: "dead", limit: QUEUES_MAX }),
+      worstQueues("overdue"),
+      worstQueues("dead"),
       ask("bridge.list", {}),
       latestError(),
     ]);
@@ -64,8 +69,8 @@ export class Attention extends Reader {
     update(this.element, h("h2", {}, items.length || hasCurrentError ? "Needs attention" : "Nothing needs attention"), h("ul", {}, ...items), errorLine);
   }
 
-  /** @param {string} text */
-  fail(text) {
-    update(this.element, h("h2", {}, "Status unknown"), text);
+  /** @param {Error} [error] */
+  finish(error) {
+    if (error) update(this.element, h("h2", {}, "Status unknown"), error.message);
   }
 }

@@ -1,6 +1,6 @@
-/** The banner above every page that lists the current problems of the node or cluster. */
+/** The banner above every page that lists the current problems of the node or cluster, and says when it does not respond. */
 
-import { ask, Problem } from "./api.js";
+import { clusterStatus, reviewLogin } from "./api.js";
 import { h, update } from "./dom.js";
 import { withNodeNames } from "./format.js";
 import { rememberNames } from "./nodes.js";
@@ -16,14 +16,18 @@ export class Banner extends Reader {
   }
 
   async load() {
-    const { troubles, views } = await ask("cluster.status", {}).catch((error) => {
-      // A key that is limited to a realm may not read the status.
-      if (error instanceof Problem && error.status === 403) this.close();
-      throw error;
-    });
+    const [{ troubles, views }] = await Promise.all([clusterStatus(), reviewLogin()]);
     rememberNames(views);
     const more = troubles.length - SHOWN_MAX;
     this.element.hidden = troubles.length === 0;
     update(this.element, ...troubles.slice(0, SHOWN_MAX).map((each) => h("p", {}, withNodeNames(each))), more > 0 && h("a", { href: "#/overview" }, `${more} more`));
+  }
+
+  /** @param {Error} [error] */
+  finish(error) {
+    this.element.classList.toggle("stale", Boolean(error));
+    if (!error) return;
+    this.element.hidden = false;
+    update(this.element, h("p", {}, `The state of the nodes is unknown. ${error.message}`));
   }
 }

@@ -65,7 +65,7 @@ class BridgeDetail extends Detail {
       ["Dropped", count(bridge.dropped)],
       ["Realm", named(bridge.realm)],
       ["Nodes", where(bridge) || null],
-    ]);
+    ], page);
     const outages = bridge.outages.map(({ node, error }) =>
       h("li", {}, node && h("small", {}, nodeLabel(node)), h("span", { class: "reason" }, error)),
     );

@@ -5,17 +5,19 @@
  * @import {List, Listed} from "./list.js"
  */
 
+import { action, confirm, onAllNodes, send, submitting } from "./actions.js";
 import { ask } from "./api.js";
 import { Chart, last, latestRate, SAMPLES, spark, SPARK, STEP_MS } from "./chart.js";
-import { confirm } from "./confirm.js";
-import { action, Detail, Split } from "./detail.js";
-import { h, named, notify } from "./dom.js";
+import { Detail, Split } from "./detail.js";
+import { h, named } from "./dom.js";
+import { Draft } from "./drafts.js";
 import { BodyEditor } from "./editor.js";
 import { count, rate, several } from "./format.js";
 import { retainedList, retainedSection } from "./retained.js";
 import { heading, line, whole } from "./value.js";
 
 const PAGE = 20;
+const MESSAGES_MAX = 2000;
 const MEMBERS_SHOWN = 100;
 const PATTERN = /(^|\.)\*\*?(\.|$)/;
 
@@ -43,11 +45,8 @@ const KIND = {
 /** @param {string} id @param {URLSearchParams} state */
 export const channels = (id, state) => new Split(KIND, ChannelDetail, id, state);
 
-/** @param {string} id @param {URLSearchParams} state @returns {import("./main.js").Page} */
-export function retained(id, state) {
-  const page = new Split(retainedList(state, () => void page.list.refresh()), ChannelDetail, id, state);
-  return page;
-}
+/** @param {string} id @param {URLSearchParams} state */
+export const retained = (id, state) => new Split(retainedList(state), ChannelDetail, id, state);
 
 /**
  * @template Row
@@ -58,10 +57,10 @@ class ChannelDetail extends Detail {
   constructor(id, list) {
     super(id, list);
     this.pattern = PATTERN.test(id);
-    /** @type {readonly MessageShown[]} older messages, loaded on demand */
-    this.older = [];
-    this.more = 0;
-    this.redraw = false;
+    /** @type {readonly MessageShown[]} the newest first */
+    this.messages = [];
+    /** The epoch of the history in which the user has asked for older messages. */
+    this.browsedEpoch = "";
     this.retained = h("div", { class: "retained" });
     this.members = h("div");
     this.history = h("div");
@@ -80,14 +79,17 @@ class ChannelDetail extends Detail {
     editor.area.rows = 2;
     editor.area.placeholder = "Message";
     editor.area.ariaLabel = `Message to ${this.id}`;
-    return h("form", { class: "say", submit: (/** @type {Event} */ event) => {
-      event.preventDefault();
-      void this.change(async () => {
-        const done = await ask("publish", { channel: this.id, ...editor.content() });
-        notify(`Published to ${several(done.reached, "session")}.`);
+    const draft = new Draft("publish", this.id).bind(editor.area, editor.format);
+    const publish = async () => {
+      const typed = editor.area.value;
+      const reply = await send("publish", { channel: this.id, ...editor.content() });
+      if (editor.area.value === typed) {
         editor.clear();
-      });
-    } }, editor.element, action("Publish", null, { needs: "publish" }));
+        draft.discard();
+      }
+      return reply.repeated ? "The earlier attempt had published it." : onAllNodes(reply, `Published to ${several(reply.reached, "session")}.`);
+    };
+    return h("form", { class: "say", submit: submitting(publish) }, editor.element, action("Publish", null, { needs: "publish" }));
   }
 
   async load() {
@@ -101,59 +103,64 @@ class ChannelDetail extends Detail {
     this.chart.show([listed?.channels[0]?.rates ?? []], STEP_MS, Date.now(), SAMPLES);
     this.show([
       ["Subscribers", count(seen.members)],
-      ["History", this.pattern ? "stored per channel" : page ? (page.last ? `${count(page.last - (page.first || 1) + 1)} stored, up to offset ${count(page.last)}` : "enabled, empty") : "disabled"],
-    ]);
-    this.part(this.retained, seen.retained.flatMap((value) => retainedSection(value, (change) => this.change(change))));
+      ["History", this.pattern ? "stored per channel" : page ? (page.last ? `${count(storedIn(page))} stored, up to offset ${count(page.last)}` : "enabled, empty") : "disabled"],
+    ], seen);
+    this.part(this.retained, seen.retained.flatMap(retainedSection));
     this.part(this.members, (members?.members.length ? [
       h("h3", {}, members.count > MEMBERS_SHOWN ? `Presence, ${MEMBERS_SHOWN} of ${count(members.count)}` : "Presence"),
       h("p", { class: "names" }, ...members.members.slice(0, MEMBERS_SHOWN).map((each) =>
         h("a", { href: `#/sessions/${encodeURIComponent(each.session)}`, title: each.device, "data-id": each.session }, named(each.user ?? "", "no user"), each.role && h("small", {}, ` ${each.role}`)))),
     ] : []));
-    if (page && (this.redraw || !this.history.querySelector("[open]"))) this.#draw(page); // An expanded message must not scroll away.
-    this.redraw = false;
+    // An expanded message must not scroll away.
+    if (page && !(page.messages.length && this.history.querySelector("[open]"))) this.#draw(page);
   }
 
-  /** @param {HistoryPage} page */
+  /** @param {HistoryPage} page the newest messages */
   #draw(page) {
     const oldest = page.messages.at(-1)?.offset ?? 0;
-    const before = this.older.filter((each) => each.offset < oldest);
-    const next = before.length ? this.more : (page.next ?? 0);
+    const older = page.epoch === this.browsedEpoch ? this.messages.filter(({ offset }) => offset < oldest && offset >= page.first) : [];
+    this.messages = [...page.messages, ...older].slice(0, MESSAGES_MAX);
+    const before = this.messages.at(-1)?.offset ?? 0;
+    const showOlder = async () => {
+      const { messages } = await ask("channel.history", { channel: this.id, backwards: true, limit: PAGE, before });
+      this.browsedEpoch = page.epoch;
+      this.messages = [...this.messages.filter(({ offset }) => offset >= before), ...messages];
+      this.#draw(page);
+    };
+    const items = this.messages.flatMap((each, index) => [gapAbove(each, this.messages[index - 1]), message(each)]);
     this.part(this.history, [
       h("h3", {}, "History"),
-      page.messages.length ? h("ol", { class: "said" }, ...[...page.messages, ...before].map(message)) : h("p", { class: "about" }, "Nothing has been published yet, or the messages have expired."),
-      next > 0 && h("button", { type: "button", click: () => void this.change(async () => {
-        const more = await ask("channel.history", { channel: this.id, backwards: true, limit: PAGE, before: next });
-        this.older = [...before, ...more.messages];
-        this.more = more.next ?? 0;
-        this.redraw = true;
-      }) }, "Show older"),
-      page.messages.length > 0 && h("div", { class: "actions" }, action("Clear history …", () => void this.#purge(), { bad: true })),
+      page.stale && h("p", { class: "warn" }, "This node cannot reach the history's leader, so newer messages may be missing."),
+      items.length ? h("ol", { class: "said" }, ...items) : h("p", { class: "about" }, "Nothing has been published yet, or the messages have expired."),
+      before > page.first && action("Show older", showOlder, { needs: "read", cannot: this.messages.length >= MESSAGES_MAX && "Use relay channel history for more." }),
+      items.length > 0 && h("div", { class: "actions" }, action("Clear history …", () => this.#purge(page), { bad: true })),
     ]);
   }
 
-  async #purge() {
-    const sure = await confirm(`Clear the history of ${this.id}?`, ["All stored publications are deleted permanently.", "Clients that reconnect are notified that they may have missed messages."], "Clear");
-    if (sure === null) return;
-    this.older = [];
-    await this.change(async () => {
-      await ask("channel.purge", { channel: this.id });
-      this.redraw = true;
-      notify("History cleared.");
-    });
+  /** @param {HistoryPage} page */
+  async #purge(page) {
+    const happens = [`${several(storedIn(page), "stored publication")} will be deleted permanently.`, "Clients that reconnect are notified that they may have missed messages."];
+    await confirm(`Clear the history of ${this.id}?`, happens, "Clear");
+    await send("channel.purge", { channel: this.id });
+    return "History cleared.";
   }
 
   async join() {
     const user = await confirm(`Subscribe a user to ${this.id}?`, [
       "All of the user's sessions will receive this channel's messages, without subscribing themselves.",
       "The subscription lasts until you remove it on the user's page, or until the node stops.",
-    ], "Subscribe", "User");
-    if (!user) return;
-    await this.change(async () => {
-      const { changed } = await ask("channel.subscribe", { channel: this.id, user });
-      notify(changed ? `${user} is now subscribed to ${this.id}.` : `${user} was already subscribed.`);
-    });
+    ], "Subscribe", { wanted: "User", required: true });
+    const { changed } = await send("channel.subscribe", { channel: this.id, user });
+    return changed ? `${user} is now subscribed to ${this.id}.` : `${user} was already subscribed.`;
   }
 }
+
+/** @param {HistoryPage} page */
+const storedIn = (page) => page.last - (page.first || 1) + 1;
+
+/** Mark the offsets that the list skips, as it does if many messages arrive at once. @param {MessageShown} older @param {MessageShown} [newer] */
+const gapAbove = (older, newer) => newer && newer.offset > older.offset + 1
+  && h("li", { class: "warn" }, `Offsets ${count(older.offset + 1)} to ${count(newer.offset - 1)} are not shown.`);
 
 /** @param {MessageShown} each */
 const message = (each) => h("li", { "data-id": each.offset }, h("details", {},

@@ -2,9 +2,8 @@
 
 /** @import {ClusterShown, GroupSeen, NodeSeen, View} from "./operations.js" */
 
+import { action, confirm, send } from "./actions.js";
 import { ask } from "./api.js";
-import { confirm } from "./confirm.js";
-import { action } from "./detail.js";
 import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, duration, several } from "./format.js";
 import { nodeLabel, nodeName, rememberNames } from "./nodes.js";
@@ -55,7 +54,9 @@ export class Cluster extends Polled {
   #actions(found, each) {
     /** @param {string} label @param {"add" | "promote" | "remove"} change @param {string} title @param {import("./dom.js").Child[]} happens @param {string} done */
     const change = (label, change, title, happens, done) => action(`${label} …`, async () => {
-      if (await confirm(title, happens, label) !== null) await this.change(() => ask(`cluster.${change}`, { node: Number(each.node) }), done);
+      await confirm(title, happens, label, { realm: "*" });
+      await send(`cluster.${change}`, { node: Number(each.node) });
+      return done;
     }, { needs: "admin", cannot: change === "remove" && each.leads && "Transfer the leadership of group 1 first." });
     const node = `node ${each.node}`;
     const still = "Until then it remains a non-voting member.";
@@ -86,10 +87,10 @@ export class Cluster extends Polled {
 
   /** @param {GroupSeen} group @param {NodeSeen} node */
   async #handOver(group, node) {
-    const sure = await confirm(`Make node ${node.node} the leader of group ${group.group}?`, ["Writes to the group pause briefly, usually for less than a second. Clients stay connected.",
-      "A node that leads more than its share of the groups transfers one automatically."], "Transfer");
-    if (sure === null) return;
-    await this.change(() => ask("cluster.transfer", { node: Number(node.node), group: group.group }), `Node ${node.node} now leads group ${group.group}.`);
+    await confirm(`Make node ${node.node} the leader of group ${group.group}?`, ["Writes to the group pause briefly, usually for less than a second. Clients stay connected.",
+      "A node that leads more than its share of the groups transfers one automatically."], "Transfer", { realm: "*" });
+    await send("cluster.transfer", { node: Number(node.node), group: group.group });
+    return `Node ${node.node} now leads group ${group.group}.`;
   }
 }
 

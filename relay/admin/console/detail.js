@@ -2,9 +2,9 @@
 
 /** @import {Page} from "./main.js" */
 
-import { may } from "./api.js";
-import { breakable, h, notify, pairs, update } from "./dom.js";
+import { breakable, h, pairs, update } from "./dom.js";
 import { List } from "./list.js";
+import { answered } from "./nodes.js";
 import { Reader } from "./reader.js";
 
 /** A panel is refreshed together with its list, and after this time if the list is slow or not live. */
@@ -42,9 +42,13 @@ export class Detail extends Reader {
     this.element.remove();
   }
 
-  /** Render label and value pairs, skipping those whose value is null. @param {[string, Child][]} facts */
-  show(facts) {
-    update(this.facts, ...pairs(facts));
+  /**
+   * Render label and value pairs, skipping those whose value is null.
+   * @param {[string, Child][]} facts
+   * @param {import("./nodes.js").Answered} [from] the reply, if it comes from all nodes
+   */
+  show(facts, from = {}) {
+    update(this.facts, ...pairs([["Incomplete", answered(from, "")], ...facts]));
   }
 
   /** Render a section below the facts. @param {HTMLElement} place @param {Child[]} children */
@@ -52,31 +56,7 @@ export class Detail extends Reader {
     if (!place.parentNode) this.body.append(place);
     update(place, ...children);
   }
-
-  /** Apply a change, report any error, and refresh the panel. @param {() => Promise<void>} change */
-  async change(change) {
-    try {
-      await change();
-    } catch (error) {
-      notify(/** @type {Error} */ (error).message, true);
-    }
-    if (!this.closed) await Promise.all([this.read(), this.list.refresh()]);
-  }
 }
-
-/**
- * Create a button. If the key lacks the permission, or there is a reason why it `cannot` work, it is disabled and says why.
- * @param {string} label
- * @param {(() => void) | null} click null to submit the enclosing form
- * @param {{bad?: boolean, needs?: string, cannot?: string | false}} [more]
- */
-export function action(label, click, { bad = false, needs = "operate", cannot = false } = {}) {
-  const why = may(needs) ? cannot : `Requires an API key with the role ${needs}.`;
-  return h("button", { type: click ? "button" : "submit", class: click ? (bad ? "bad" : "") : "main", disabled: Boolean(why), title: why || null, "data-id": label, click }, label);
-}
-
-/** Return a notice for users with a read-only key, or null for others. */
-export const readOnlyNotice = () => (may("operate") ? null : h("p", { class: "about" }, "Your API key is read-only. Changes require one with the role operate."));
 
 /**
  * @template Row

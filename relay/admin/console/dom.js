@@ -100,10 +100,10 @@ export const marked = (text) => text.split(/`+/).map((each, number) => (number %
 /** Link to the descriptions of some settings on the Configuration page. @param {string} path */
 export const settingsLink = (path) => h("a", { href: `#/settings?q=${path}` }, `See the settings for ${path}.`);
 
-/** Create a page's search field. @param {string} label @param {URLSearchParams} state @param {() => void} input */
-export const searchField = (label, state, input) => h("input", {
-  type: "search", class: "search", placeholder: label, "aria-label": label, "aria-keyshortcuts": "/", dir: "auto", autocomplete: "off", spellcheck: "false", value: state.get("q"), input,
-});
+/** Create a page's search field. @param {string} label @param {URLSearchParams} state @param {() => void} changed */
+export const searchField = (label, state, changed) => shared(state, "q", changed, h("input", {
+  type: "search", class: "search", placeholder: label, "aria-label": label, "aria-keyshortcuts": "/", dir: "auto", autocomplete: "off", spellcheck: "false",
+}));
 
 /** Create the toolbar that starts with a search field. @param {HTMLElement} search @param {...Child} more */
 export const toolbar = (search, ...more) => h("div", { class: "tools" }, h("div", { class: "seek" }, search, h("kbd", { "aria-hidden": "true" }, "/")), ...more);
@@ -127,28 +127,63 @@ export function save(name, type, ...parts) {
   URL.revokeObjectURL(file);
 }
 
-/** @type {HTMLElement | undefined} */
-let notes;
+const DONE_MS = 6000;
+const NOTICES_MAX = 5;
+const notices = h("div", { class: "notes", role: "status" });
 
 /**
- * Show a temporary notification, which screen readers also announce.
+ * Show a notice, which screen readers also announce. Unless it reports a success, it stays until it is dismissed.
  * @param {string} text
- * @param {boolean} [bad]
+ * @param {import("./api.js").Outcome} [outcome]
  */
-export function notify(text, bad = false) {
-  if (!notes) document.body.append((notes = h("div", { class: "notes", role: "status" })));
-  const note = h("p", { class: bad ? "bad" : "" }, text);
-  notes.append(note);
-  setTimeout(() => note.remove(), 6000);
+export function notify(text, outcome = "done") {
+  if (!notices.isConnected) document.body.append(notices);
+  const notice = h("p", { class: outcome === "done" ? "" : "bad", "data-outcome": outcome, title: "Dismiss (Esc)", click: () => notice.remove() }, text);
+  put(notices, ...[...notices.children, notice].slice(-NOTICES_MAX));
+  if (outcome === "done") setTimeout(() => notice.remove(), DONE_MS);
+}
+
+export const dismissNotices = () => put(notices);
+
+/** The fragment of the URL of the page that is shown. */
+let shownAddress = "";
+
+/** Record that the page in the URL is the one that is shown. */
+export function settleAddress() {
+  shownAddress = location.hash;
+}
+
+/** Return the address of the current page with another state. @param {URLSearchParams} state */
+export const addressWith = (state) => `${location.hash.split("?")[0] || "#/overview"}${state.size ? `?${state}` : ""}`;
+
+/**
+ * Change a page's state, and put it into the URL. An empty value is left out.
+ * @param {URLSearchParams} state
+ * @param {Record<string, string>} changes
+ */
+export function share(state, changes) {
+  for (const [name, value] of Object.entries(changes)) {
+    if (value) state.set(name, value);
+    else state.delete(name);
+  }
+  // `hashchange` fires later than the URL changes, so this could otherwise undo a navigation.
+  if (location.hash !== shownAddress) return;
+  history.replaceState(null, "", addressWith(state));
+  settleAddress();
 }
 
 /**
- * Put a page's state into the URL, unless the user has just left the page. `hashchange` fires later than the URL
- * changes, so a response or a timer could otherwise undo that navigation.
- * @param {string} address
+ * Fill in a field from a page's state, and keep its value in the URL unless that is the default.
+ * @template {HTMLInputElement | HTMLSelectElement} Field
+ * @param {URLSearchParams} state @param {string} name @param {() => void} changed @param {Field} field
  */
-export function replaceAddress(address) {
-  /** @param {string} hash */
-  const pageOf = (hash) => /\w+/.exec(hash)?.[0];
-  if (pageOf(address) === pageOf(location.hash)) history.replaceState(null, "", address);
+export function shared(state, name, changed, field) {
+  const initial = field.value;
+  field.value = state.get(name) ?? initial;
+  field.value ||= initial; // A list has no value for an option that it lacks.
+  field.addEventListener(field instanceof HTMLSelectElement ? "change" : "input", () => {
+    share(state, { [name]: field.value === initial ? "" : field.value.trim() });
+    changed();
+  });
+  return field;
 }

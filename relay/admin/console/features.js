@@ -1,6 +1,7 @@
 /** Finds out which optional features the nodes use, so that the menu can leave out the others. */
 
 import { ask } from "./api.js";
+import { loadNames, rememberServingNode } from "./nodes.js";
 import { Reader } from "./reader.js";
 
 const EACH_MS = 15_000;
@@ -25,7 +26,8 @@ export class Features extends Reader {
   }
 
   async load() {
-    const { features } = await ask("node.show", { node: "all" });
+    const [{ features, node }] = await Promise.all([ask("node.show", { node: "all" }), loadNames()]);
+    rememberServingNode(node);
     for (const feature of features) this.used.add(PAGE_OF[feature] ?? feature);
     this.changed();
 

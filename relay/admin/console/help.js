@@ -1,5 +1,6 @@
 /** The Help dialog. It refers only to what every installed copy has: the console itself, and the command line. */
 
+import { showDialog } from "./actions.js";
 import { h, marked, pairs } from "./dom.js";
 
 /** @type {[string, string, string][]} a question, and the URL name and the title of the page that answers it */
@@ -35,7 +36,6 @@ export function showHelp(unused) {
     h("p", {}, ...marked("`relay --help-all` lists the commands, and `relay config docs` describes every setting.")),
     h("div", { class: "answers" }, h("button", {}, "Close")),
   );
-  const dialog = h("dialog", { class: "help", "aria-label": "Help", close: () => dialog.remove() }, form);
-  document.body.append(dialog);
-  dialog.showModal();
+  const dialog = h("dialog", { class: "help", "aria-label": "Help" }, form);
+  void showDialog(dialog);
 }

@@ -3,12 +3,15 @@
 /** @import {QueuedShown, QueueShown} from "./operations.js" */
 
 import { h, named, update } from "./dom.js";
+import { Draft } from "./drafts.js";
 import { count, dateAndTime, duration, since } from "./format.js";
 import { members, sourceOf } from "./json.js";
 import { line, whole } from "./value.js";
 
 const PREVIEW_CHARS = 200;
 const STATE_CLASSES = { retrying: "warn", dead: "bad" };
+/** Ends the stored reason of a dead letter that the job's followers may read. */
+const PUBLIC_MARK = / \[public [\da-f]{16}\]$/;
 
 /** @param {QueuedShown} job @param {QueueShown | undefined} queue */
 function nextRun(job, queue) {
@@ -39,7 +42,7 @@ function content(job) {
 
 /** @param {QueuedShown} job */
 function lastError({ reason, last_error }) {
-  const errors = [...new Set([reason, last_error].filter(Boolean))];
+  const errors = [...new Set([reason, last_error].map((text) => text?.replace(PUBLIC_MARK, "")).filter(Boolean))];
   return errors.length ? errors.map((text) => h("span", { class: "reason", dir: "auto" }, text)) : [named("")];
 }
 
@@ -65,9 +68,11 @@ export class JobTable {
     this.rowAction = rowAction;
     /** @type {readonly QueuedShown[]} */
     this.jobs = [];
-    /** The offsets of the selected jobs, all of which are visible. @type {Set<number>} */
-    this.offsets = new Set();
-    const selectAll = () => this.select(this.all.checked ? this.jobs.map((job) => job.offset) : []);
+    /** When each ticked job was stored, by offset. A job stays ticked while it is out of the list, as it is during a retry. @type {Map<number, number>} */
+    this.ticked = new Map();
+    /** @type {Draft | undefined} */
+    this.draft = undefined;
+    const selectAll = () => this.#tick(this.jobs, this.all.checked);
     this.all = h("input", { type: "checkbox", id: "job-all", "aria-label": "Select all jobs on this page", change: selectAll });
     const titles = ["Job", "State", "Attempts", "Progress", "Last error", "Next run", "Actions"].map((title) =>
       h("th", { scope: "col" }, h("span", { class: title === "Actions" ? "unseen" : "" }, title)));
@@ -77,8 +82,10 @@ export class JobTable {
     this.element = h("table", { class: "job-table", hidden: true }, head, this.body);
   }
 
-  get selected() {
-    return this.jobs.filter((job) => this.offsets.has(job.offset));
+  /** Restore the ticks of a queue. On another node, the same offset may be a different job. @param {string} queue @param {string} node */
+  restoreTicks(queue, node) {
+    this.draft = new Draft("ticks", queue, node);
+    this.ticked = new Map(this.draft.read());
   }
 
   /** @param {readonly QueuedShown[]} jobs @param {QueueShown | undefined} queue */
@@ -89,28 +96,31 @@ export class JobTable {
     this.progressTitle.hidden = !hasProgress;
     this.element.classList.toggle("with-progress", hasProgress);
     update(this.body, ...jobs.map((job) => this.#row(job, queue)));
-    this.select(this.selected.map((job) => job.offset));
+    this.untick(jobs.filter((job) => this.ticked.get(job.offset) !== job.at_ms).map((job) => job.offset));
   }
 
   /** @param {number[]} offsets */
-  select(offsets) {
-    this.offsets = new Set(offsets);
-    for (const box of this.body.querySelectorAll("input")) box.checked = this.offsets.has(Number(box.value));
-    this.all.checked = offsets.length > 0 && offsets.length === this.jobs.length;
-    this.all.indeterminate = offsets.length > 0 && !this.all.checked;
+  untick(offsets) {
+    for (const offset of offsets) this.ticked.delete(offset);
+    if (this.ticked.size) this.draft?.write([...this.ticked]);
+    else this.draft?.discard();
+    const boxes = [...this.body.querySelectorAll("input")];
+    for (const box of boxes) box.checked = this.ticked.has(Number(box.value));
+    this.all.checked = boxes.length > 0 && boxes.every((box) => box.checked);
+    this.all.indeterminate = !this.all.checked && boxes.some((box) => box.checked);
     this.selectionChanged();
   }
 
-  /** @param {number} offset */
-  #toggle(offset) {
-    if (!this.offsets.delete(offset)) this.offsets.add(offset);
-    this.select([...this.offsets]);
+  /** @param {readonly QueuedShown[]} jobs @param {boolean} isTicked */
+  #tick(jobs, isTicked) {
+    for (const job of jobs) this.ticked.set(job.offset, job.at_ms);
+    this.untick(isTicked ? [] : jobs.map((job) => job.offset));
   }
 
   /** @param {QueuedShown} job @param {QueueShown | undefined} queue */
   #row(job, queue) {
     const { offset } = job;
-    const box = h("input", { type: "checkbox", value: offset, "aria-label": `Select job ${offset}`, change: () => this.#toggle(offset) });
+    const box = h("input", { type: "checkbox", value: offset, "aria-label": `Select job ${offset}`, change: () => this.#tick([job], !this.ticked.has(offset)) });
     const title = h("p", {}, h("strong", {}, `#${offset}`), " ", named(job.name), job.at_ms > 0 && h("small", {}, " · ", since(job.at_ms)));
     const stateClass = STATE_CLASSES[/** @type {keyof typeof STATE_CLASSES} */ (job.state)];
     return h(

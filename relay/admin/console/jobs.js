@@ -5,12 +5,11 @@
  * @import {Reader} from "./reader.js"
  */
 
-import { ask } from "./api.js";
-import { confirm } from "./confirm.js";
-import { action } from "./detail.js";
-import { h, notify, replaceAddress, update } from "./dom.js";
+import { action, confirm, send } from "./actions.js";
+import { ask, Problem } from "./api.js";
+import { h, share, update } from "./dom.js";
 import { count, several } from "./format.js";
-import { enqueueCopy } from "./job_copy.js";
+import { editCopy } from "./job_copy.js";
 import { JobTable } from "./job_table.js";
 import { nodeLabel } from "./nodes.js";
 
@@ -25,11 +24,23 @@ const STATES = /** @type {const} */ (["", "waiting", "running", "retrying", "del
 const TITLES = { "": "All queued", waiting: "Waiting", running: "Running", retrying: "Retrying", delayed: "Delayed", dead: "Dead" };
 const OFFSET = /^#([1-9]\d{0,14})$/;
 
-/** @param {QueuedShown} job */
-const canRetry = (job) => ["dead", "delayed", "retrying"].includes(job.state);
+/**
+ * @typedef {object} Change what can be done to the ticked jobs
+ * @property {string[]} states the states of the jobs to which it applies
+ * @property {"queue.requeue" | "queue.remove"} forDead
+ * @property {"queue.run" | "queue.cancel"} forOthers
+ * @property {string} result what to say about the jobs that were changed
+ */
 
-/** @param {QueuedShown} job */
-const canCancel = (job) => job.state !== "running";
+/** @typedef {Pick<JobPage, "jobs" | "next" | "examined"> & {otherTab?: "" | "dead"}} Found `otherTab` has a match for the search */
+
+/** @type {Change} */
+const RETRY = { states: ["dead", "delayed", "retrying"], forDead: "queue.requeue", forOthers: "queue.run", result: "due now" };
+/** @type {Change} */
+const CANCEL = { states: ["dead", "delayed", "retrying", "waiting"], forDead: "queue.remove", forOthers: "queue.cancel", result: "cancelled" };
+
+/** @param {number[]} offsets */
+const listed = (offsets) => offsets.map((offset) => `#${offset}`).join(", ");
 
 export class JobBrowser {
   /**
@@ -51,13 +62,15 @@ export class JobBrowser {
     /** Counts the searches, so that an overtaken one is not shown. */
     this.searches = 0;
     this.isLive = true;
+    /** Why the latest search failed. @type {Error | undefined} */
+    this.failure = undefined;
     /** @type {JobPage | undefined} */
     this.counted = undefined;
     this.countAt = 0;
     /** The node that serves the console, if each node has its own queues. */
     this.localNode = "";
-    /** The node of the jobs that are shown. On another one, the same offset may be a different job. */
-    this.shownNode = "";
+    /** The node of the jobs that are shown. @type {string | undefined} */
+    this.shownNode = undefined;
 
     const restart = (/** @type {Event} */ event) => {
       event.preventDefault();
@@ -79,7 +92,7 @@ export class JobBrowser {
     this.node = h("select", { id: "job-node", "aria-label": "Node", hidden: true, change: restart });
     this.bulk = h("div", { class: "actions bulk" });
     this.table = new JobTable(() => this.#drawActions(), (job) =>
-      action("Edit a copy", () => void this.#copy(job), { needs: "publish", cannot: this.#onlyHere }));
+      action("Edit a copy", () => editCopy(queue, job), { needs: "publish", cannot: this.#onlyHere }));
     this.results = h("div", { class: "results" });
     const form = h("form", { class: "finder", submit: restart }, this.search, this.node, h("button", {}, "Find"));
     this.element = h("section", { class: "card jobs", "aria-label": "Jobs" }, h("header", {}, this.states, form), this.bulk, this.table.element, this.results);
@@ -95,7 +108,7 @@ export class JobBrowser {
 
   /** Why dead letters and copies are unavailable, or false. Their operations always act on the node that gets them. */
   get #onlyHere() {
-    return this.shownNode !== "" && this.shownNode !== this.localNode && "Each node has its own queues. Open the console on that node to do this.";
+    return Boolean(this.shownNode) && this.shownNode !== this.localNode && "Each node has its own queues. Open the console on that node to do this.";
   }
 
   /** @param {QueueShown | undefined} queue */
@@ -103,16 +116,19 @@ export class JobBrowser {
     if (!this.searches && !this.address.has("state") && queue?.dead && !queue.waiting) this.state = "dead";
     this.summary = queue;
     // A queue is on several nodes only if they do not share their queues.
-    const nodes = queue && queue.nodes.length > 1 ? queue.nodes : [];
+    const chosen = this.address.get("node");
+    const listedNodes = queue && queue.nodes.length > 1 ? queue.nodes : [];
+    const nodes = chosen ? [...new Set([...listedNodes, chosen])] : listedNodes;
     if (nodes.length && !this.localNode) this.localNode = (await ask("queue.jobs", { queue: this.queue, limit: 1 })).node;
-    update(this.node, ...nodes.map((node) => h("option", { value: node, "data-id": node, selected: node === this.localNode }, nodeLabel(node))));
+    update(this.node, ...nodes.map((node) => h("option", { value: node, "data-id": node, selected: node === (chosen ?? this.localNode) }, nodeLabel(node))));
     this.node.hidden = !nodes.length;
     this.#drawStates();
     if (this.isLive) await this.#find();
+    if (this.failure) throw this.failure;
     if (Date.now() >= this.countAt) await this.#count();
   }
 
-  /** Count the jobs by state. The search has shown any error. */
+  /** Count the jobs by state. The next search will show any error. */
   async #count() {
     this.counted = await ask("queue.jobs", { ...this.#target, only_counts: true }).catch(() => undefined);
     this.countAt = Date.now() + COUNT_MS_PER_JOB * (this.counted?.examined ?? 0);
@@ -126,21 +142,20 @@ export class JobBrowser {
     update(this.states, ...STATES.map((state) => {
       const number = counts[state] ?? (this.counted && (this.counted.counts[state] ?? 0));
       const more = counts[state] === undefined && this.counted?.next ? "+" : "";
-      const choose = () => {
-        this.state = state;
-        this.#restart();
-      };
-      return h("button", { type: "button", "data-id": state || "all", "aria-pressed": String(state === this.state), click: choose },
+      return h("button", { type: "button", "data-id": state || "all", "aria-pressed": String(state === this.state), click: () => this.#choose(state) },
         TITLES[state], number !== undefined && h("span", { class: state === "dead" && number ? "bad" : "none" }, ` ${count(number)}${more}`));
     }));
   }
 
+  /** @param {typeof STATES[number]} state */
+  #choose(state) {
+    this.state = state;
+    this.#restart();
+  }
+
   #restart() {
     this.term = this.search.value.trim();
-    this.address.set("state", this.state);
-    if (this.term) this.address.set("find", this.term);
-    else this.address.delete("find");
-    replaceAddress(`#/queues/${encodeURIComponent(this.queue)}?${this.address}`);
+    share(this.address, { state: this.state || "all", find: this.term, node: this.node.value });
     this.#drawStates();
     this.#turnTo([0]);
   }
@@ -162,27 +177,28 @@ export class JobBrowser {
     try {
       const page = await this.#read(isCurrent);
       if (!isCurrent()) return;
-      if (node !== this.shownNode) this.table.select([]);
+      if (node !== this.shownNode) this.table.restoreTicks(this.queue, node);
       this.shownNode = node;
+      this.failure = undefined;
       this.isLive = page.examined <= LIVE_EXAMINED_MAX;
       this.#draw(page);
     } catch (error) {
       if (!isCurrent()) return;
-      this.isLive = !this.term;
-      this.table.show([], this.summary);
-      update(this.results, h("p", { class: "failed", role: "status" }, /** @type {Error} */ (error).message));
+      this.isLive = true;
+      this.failure = /** @type {Error} */ (error);
+      this.page.finish(this.failure);
     }
   }
 
   /**
    * @param {() => boolean} isCurrent
-   * @returns {Promise<Omit<JobPage, "node" | "counts">>}
+   * @returns {Promise<Found>}
    */
   async #read(isCurrent) {
     const offset = OFFSET.exec(this.term)?.[1];
     if (offset) {
-      const { job } = await ask("queue.job", { ...this.#target, offset: Number(offset) });
-      return { jobs: [job], next: 0, examined: 1 };
+      const job = await lookUp(this.#target, Number(offset));
+      return { jobs: job ? [job] : [], next: 0, examined: 0 };
     }
 
     const { state } = this;
@@ -197,110 +213,123 @@ export class JobBrowser {
       next = page.next;
       if (!next || jobs.length === PAGE || !this.#isFiltered) break;
     }
+    if (jobs.length || !this.term) return { jobs, next, examined };
+
+    for (const otherTab of /** @type {const} */ (["dead", ""]).filter((each) => each !== state)) {
+      const page = await ask("queue.jobs", { ...this.#target, state: otherTab, search: this.term, search_errors: true, limit: 1 });
+      if (page.jobs.length) return { jobs, next, examined, otherTab };
+    }
     return { jobs, next, examined };
   }
 
-  /** @param {Omit<JobPage, "node" | "counts">} page */
-  #draw({ jobs, next, examined }) {
+  /** @param {Found} page */
+  #draw({ jobs, next, examined, otherTab }) {
     const { cursors } = this;
-    const nothing = examined ? `No match among ${several(examined, "job")}${next ? "; more follow" : ""}.` : "No jobs.";
+    const nothing = examined ? `No match among ${several(examined, "job")}${next ? "; more follow" : ""}.` : this.term ? "No such job." : "No jobs.";
+    const elsewhere = otherTab !== undefined && h("button", { type: "button", click: () => this.#choose(otherTab) }, `Show the matches under ${TITLES[otherTab]}`);
     const previous = h("button", { type: "button", disabled: cursors.length < 2, click: () => this.#turnTo(cursors.slice(0, -1)) }, "Previous");
     const following = h("button", { type: "button", disabled: !next, click: () => this.#turnTo([...cursors, next]) }, "Next");
     this.table.show(jobs, this.summary);
     update(
       this.results,
-      !jobs.length && h("p", { class: "empty" }, nothing),
+      !jobs.length && h("p", { class: "empty" }, nothing, elsewhere && " ", elsewhere),
       !this.isLive && h("p", { class: "about" }, "This search read many jobs, so it does not update by itself. Press Find to repeat it."),
       (next > 0 || cursors.length > 1) && h("nav", { class: "pages", "aria-label": "Pages of jobs" }, previous, following),
     );
   }
 
   #drawActions() {
-    const { jobs, selected } = this.table;
-    const retried = selected.filter(canRetry);
-    const cancelled = selected.filter(canCancel);
-    const blocked = selected.some((job) => job.state === "dead") && this.#onlyHere;
-    const showsDead = this.state === "dead" && !this.term;
-    this.bulk.hidden = !jobs.length;
+    const { jobs, ticked } = this.table;
+    const states = new Map(jobs.map((job) => [job.offset, job.state]));
+    const offsets = [...ticked.keys()].sort((one, two) => one - two);
+    const unlisted = offsets.filter((offset) => !states.has(offset));
+    const blocked = offsets.some((offset) => states.get(offset) === "dead") && this.#onlyHere;
+    /** @param {Change} change */
+    const applies = (change) => unlisted.length > 0 || offsets.some((offset) => change.states.includes(states.get(offset) ?? ""));
+    const selection = `${count(offsets.length)} selected${unlisted.length ? `, including ${listed(unlisted)}, which this list does not show` : ""}`;
+    const showsDead = this.state === "dead" && !this.term && jobs.length > 0;
+    this.bulk.hidden = !jobs.length && !offsets.length;
     update(
       this.bulk,
-      action("Retry now", () => void this.#retry(retried), { cannot: blocked || (!retried.length && "Select dead, retrying or delayed jobs.") }),
-      action("Cancel …", () => void this.#cancel(cancelled), { bad: true, cannot: blocked || (!cancelled.length && "Select jobs that are not running.") }),
-      h("span", { class: "about", role: "status" }, selected.length ? `${count(selected.length)} selected` : "Select jobs to retry or cancel them."),
-      showsDead && action("Retry all dead", () => void this.#requeueAll(), { cannot: this.#onlyHere }),
-      showsDead && action("Delete all dead …", () => void this.#removeAll(), { bad: true, cannot: this.#onlyHere }),
+      action("Retry now", () => this.#changeEach(offsets, RETRY), { cannot: blocked || (!applies(RETRY) && "Select dead, retrying or delayed jobs.") }),
+      action("Cancel …", () => this.#cancel(offsets), { bad: true, cannot: blocked || (!applies(CANCEL) && "Select jobs that are not running.") }),
+      h("span", { class: "about", role: "status" }, offsets.length ? selection : "Select jobs to retry or cancel them."),
+      unlisted.length > 0 && h("button", { type: "button", click: () => this.table.untick(offsets) }, "Select none"),
+      showsDead && action("Retry all dead …", () => this.#changeAllDead(RETRY, "Retry", "will run again"), { cannot: this.#onlyHere }),
+      showsDead && action("Delete all dead …", () => this.#changeAllDead(CANCEL, "Delete", "will be deleted permanently"), { bad: true, cannot: this.#onlyHere }),
     );
   }
 
-  /** @param {QueuedShown[]} jobs */
-  async #retry(jobs) {
-    await this.#changeEach({ queue: this.queue, node: this.shownNode }, jobs, "queue.requeue", "queue.run", "due now");
+  /** @param {number[]} offsets */
+  async #cancel(offsets) {
+    const [what, them] = offsets.length === 1 ? [`job ${offsets[0]}`, "the job"] : [several(offsets.length, "job"), "the jobs"];
+    const consequences = [`${listed(offsets)} will be deleted, unless running, and will not be delivered.`, "This cannot be undone."];
+    await confirm(`Cancel ${what} in ${this.queue}?`, consequences, `Cancel ${them}`, { dismissal: `Keep ${them}`, node: this.shownNode || undefined });
+    return this.#changeEach(offsets, CANCEL);
   }
 
-  /** @param {QueuedShown[]} jobs */
-  async #cancel(jobs) {
-    const target = { queue: this.queue, node: this.shownNode };
-    const [what, them] = jobs.length === 1 ? [`job ${jobs[0].offset}`, "the job"] : [several(jobs.length, "job"), "the jobs"];
-    const consequences = ["A cancelled job is deleted and will not be delivered.", "This cannot be undone."];
-    if ((await confirm(`Cancel ${what} in ${this.queue}?`, consequences, `Cancel ${them}`, "", `Keep ${them}`)) === null) return;
-    await this.#changeEach(target, jobs, "queue.remove", "queue.cancel", "cancelled");
-  }
-
-  /**
-   * @param {{queue: string, node: string}} target
-   * @param {QueuedShown[]} jobs
-   * @param {"queue.requeue" | "queue.remove"} forDead
-   * @param {"queue.run" | "queue.cancel"} forOthers
-   * @param {string} result what to say about the jobs that were changed
-   */
-  async #changeEach({ queue, node }, jobs, forDead, forOthers, result) {
-    this.table.select([]);
-    await this.#change(async () => {
-      let changed = 0;
-      for (const { offset, state } of jobs) {
-        if (state === "dead") changed += (await ask(forDead, { queue, offsets: [offset] })).messages;
-        else if (!["running", "gone"].includes((await ask(forOthers, { queue, node, offset })).outcome)) changed += 1;
+  /** Change some jobs, and name those that were not changed. The first request that fails ends the attempt. @param {number[]} offsets @param {Change} change */
+  async #changeEach(offsets, change) {
+    const target = { queue: this.queue, node: this.shownNode ?? "" };
+    const storedAt = new Map(this.table.ticked);
+    /** @type {number[]} */
+    const changed = [];
+    const remarks = [];
+    /** @type {Problem | undefined} */
+    let failure;
+    for (const [index, offset] of offsets.entries()) {
+      try {
+        const job = await lookUp(target, offset);
+        const obstacle = job && job.at_ms === storedAt.get(offset) ? await this.#changeOne(target, job, change) : "has left the queue";
+        if (obstacle) remarks.push(`#${offset} ${obstacle}.`);
+        else changed.push(offset);
+        this.table.untick([offset]);
+      } catch (error) {
+        failure = /** @type {Problem} */ (error);
+        remarks.push(`#${offset} ${failure.outcome === "unknown" ? "may or may not be" : "is not"} ${change.result} (${failure.message}).`);
+        if (index + 1 < offsets.length) remarks.push(`Not tried: ${listed(offsets.slice(index + 1))}.`);
+        break;
       }
-      const missed = jobs.length - changed;
-      notify(`${several(changed, "job")} ${result}.${missed ? ` ${count(missed)} had started or left the queue meanwhile.` : ""}`, missed > 0);
-    });
-  }
-
-  async #requeueAll() {
-    await this.#change(async () => {
-      const { messages } = await ask("queue.requeue", { queue: this.queue });
-      notify(`${several(messages, "job")} due now.`);
-    });
-  }
-
-  async #removeAll() {
-    if ((await confirm(`Delete all dead letters in ${this.queue}?`, ["This cannot be undone."], "Delete")) === null) return;
-    await this.#change(async () => {
-      const { messages } = await ask("queue.remove", { queue: this.queue });
-      notify(`${several(messages, "job")} deleted.`);
-    });
-  }
-
-  /** @param {QueuedShown} job */
-  async #copy(job) {
-    const offset = await enqueueCopy(this.queue, job);
-    if (offset === undefined) return;
-    notify(`The copy is job ${offset}.`);
-    await this.page.read();
-  }
-
-  /** Apply a change, report any error, and show the result. @param {() => Promise<void>} change */
-  async #change(change) {
-    try {
-      await change();
-    } catch (error) {
-      notify(/** @type {Error} */ (error).message, true);
     }
-    if (OFFSET.test(this.term)) {
+
+    this.isLive = true;
+    if (!failure && OFFSET.test(this.term)) {
       this.search.value = "";
       this.#restart();
     }
+    if (!remarks.length) return `${several(changed.length, "job")} ${change.result}.`;
+    if (!changed.length) throw new Problem(remarks.join(" "), 0, failure?.outcome);
+    throw new Problem([`${listed(changed)} ${change.result}.`, ...remarks].join(" "), 0, "partly");
+  }
+
+  /** Change a job, and return what prevented that, or "". @param {{queue: string, node: string}} target @param {QueuedShown} job @param {Change} change */
+  async #changeOne({ queue, node }, { offset, state }, { states, forDead, forOthers }) {
+    if (!states.includes(state)) return `is ${state}`;
+    if (state !== "dead") {
+      const { outcome } = await send(forOthers, { queue, node, offset });
+      return outcome === "running" ? "is running" : outcome === "gone" ? "has just ended or died" : "";
+    }
+    if (node && node !== this.localNode) return "is dead, and can be changed only in the console of its node";
+    return (await send(forDead, { queue, offsets: [offset] })).messages ? "" : "is no longer dead";
+  }
+
+  /** @param {Change} change @param {string} verb @param {string} fate */
+  async #changeAllDead({ forDead, result }, verb, fate) {
+    const node = this.shownNode || undefined;
+    const [queue] = (await ask("queue.list", { pattern: this.queue, node, limit: 1 })).queues;
+    await confirm(`${verb} all dead letters in ${this.queue}?`, [`${several(queue?.dead ?? 0, "job")} ${fate}, whether selected or not.`], verb, { node });
+    const { messages } = await send(forDead, { queue: this.queue });
     this.isLive = true;
-    await this.page.read();
+    return `${several(messages, "job")} ${result}.`;
+  }
+}
+
+/** Fetch a job, or return undefined if its queue no longer has it. @param {{queue: string, node: string}} target @param {number} offset */
+async function lookUp(target, offset) {
+  try {
+    return (await ask("queue.job", { ...target, offset })).job;
+  } catch (error) {
+    if (/** @type {Problem} */ (error).status === 404) return undefined;
+    throw error;
   }
 }

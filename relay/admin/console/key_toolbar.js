@@ -1,4 +1,4 @@
-/** The controls that the lists of the page for keys share: the choice of the list, and of the key group or realm. */
+/** The controls that the lists of the page for keys share: the choice of the list, and of the key group. */
 
 /** @import {KeyGroupShown} from "./operations.js" */
 
@@ -14,14 +14,14 @@ export const NEW_DOCUMENT = "*";
 export const groupOf = (state) => state.get("group") ?? "default";
 
 /**
- * Return the URL of a view, or of an item in it. The group and the realm are kept, unless `changes` replaces them.
+ * Return the URL of a view, or of an item in it. The group is kept, unless `changes` replaces it.
  * @param {URLSearchParams} state
  * @param {string} view
  * @param {string} [id]
  * @param {Record<string, string>} [changes]
  */
 export function addressOf(state, view, id = "", changes = {}) {
-  const wanted = { view, group: state.get("group") ?? "", realm: state.get("realm") ?? "", ...changes };
+  const wanted = { view, group: state.get("group") ?? "", ...changes };
   const query = new URLSearchParams(Object.entries(wanted).filter(([, value]) => value)).toString();
   return `#/keys${id && `/${encodeURIComponent(id)}`}${query && `?${query}`}`;
 }
@@ -44,26 +44,21 @@ export class KeyToolbar {
       h("a", { href: addressOf(state, view), "aria-current": view === this.view && "page" }, title));
     this.views = h("nav", { class: "views", "aria-label": "Kinds of data" }, ...links);
 
-    const parameter = this.isForDocuments ? "realm" : "group";
-    this.chosen = state.get(parameter) ?? "default";
-    this.choice = h("select", {
-      "aria-label": this.isForDocuments ? "Realm" : "Key group",
-      change: () => location.assign(addressOf(state, this.view, "", { [parameter]: this.choice.value })),
-    });
+    this.chosen = groupOf(state);
+    this.choice = h("select", { "aria-label": "Key group", change: () => location.assign(addressOf(state, this.view, "", { group: this.choice.value })) });
     this.showChoices([]);
     const create = () => location.assign(addressOf(state, this.view, NEW_DOCUMENT));
-    this.tools = [this.choice, this.isForDocuments && h("button", { type: "button", click: create }, "New document")];
+    this.tools = [this.isForDocuments ? h("button", { type: "button", click: create }, "New document") : this.choice];
 
     this.stale = h("p", { class: "failed", role: "status", hidden: true }, "This node cannot reach the leader of these keys, so they may be out of date.");
     this.usage = h("p", { class: "about quota" });
     this.notes = h("div", {}, this.stale, this.usage);
   }
 
-  /** Offer these groups or realms. @param {readonly string[]} names */
+  /** Offer these groups. @param {readonly string[]} names */
   showChoices(names) {
-    const label = this.isForDocuments ? "Realm" : "Group";
     const options = [...new Set(["default", ...names, this.chosen])].map((name) =>
-      h("option", { value: name, "data-id": name, selected: name === this.chosen }, `${label}: ${name}`));
+      h("option", { value: name, "data-id": name, selected: name === this.chosen }, `Group: ${name}`));
     update(this.choice, ...options);
   }
 

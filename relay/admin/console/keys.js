@@ -203,7 +203,7 @@ const VIEWS = {
 
 /** @returns {Page} */
 function refusal() {
-  const reason = "Keys may hold secrets, so this page requires an API key with the role admin.";
+  const reason = "Keys may hold secrets, so this page requires an API key with the role admin for all realms.";
   const element = h("div", {}, h("header", { class: "head" }, h("h1", {}, "Keys")), h("p", { class: "about" }, reason));
   return { title: "Keys", element, close: () => {} };
 }

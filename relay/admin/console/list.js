@@ -5,11 +5,14 @@
  * The rows are reloaded every two seconds, or less often if loading them takes long.
  */
 
+import { action, onAllNodes } from "./actions.js";
+import { Problem } from "./api.js";
 import { withReadableBody } from "./body.js";
-import { h, replaceAddress, save, searchField, settingsLink, toolbar, update } from "./dom.js";
-import { count, several } from "./format.js";
+import { h, save, searchField, settingsLink, share, toolbar, update } from "./dom.js";
+import { count, several, timeOfDay } from "./format.js";
 import { indented, stringify } from "./json.js";
 import { answered, nodesOf } from "./nodes.js";
+import { Freshness } from "./reader.js";
 import { Rows, ROWS_MAX } from "./rows.js";
 
 const PAGE = 100;
@@ -60,7 +63,6 @@ const REST = 5;
  * @property {(asked: Asked, limit: number, after: string) => Promise<import("./rows.js").Found<Row>>} read
  * @property {(term: string) => Promise<readonly Row[]>} [find] finds exact matches, which are listed first
  * @property {(term: string) => string} [other] the text of a link that opens the search term's details if nothing matches
- * @property {() => Promise<number>} [size] returns the total number of rows
  * @property {(row: Row) => string} id
  * @property {Column<Row>[]} columns the first one links to the detail panel
  * @property {Filter[]} filters
@@ -86,7 +88,6 @@ export class List {
     /** @type {readonly Row[]} */
     this.found = [];
     this.sought = "";
-    this.size = 0;
     /** @type {ReturnType<typeof setTimeout> | undefined} */
     this.typing = undefined;
     /** @type {ReturnType<typeof setTimeout> | undefined} */
@@ -94,10 +95,11 @@ export class List {
     this.closed = false;
     /** Called before each periodic reload. */
     this.refreshing = () => {};
-    this.live = h("input", { type: "checkbox", id: "live", checked: true, change: () => this.live.checked && this.refresh() });
+    this.live = h("input", { type: "checkbox", id: "live", checked: true, change: () => (this.live.checked ? this.refresh() : this.draw()) });
     this.search = searchField(`Search ${this.many}`, state, () => this.#typed());
     this.state_ = h("p", { class: "under" }, "\u00a0");
-    this.failed = h("p", { class: "failed", role: "alert", hidden: true });
+    this.freshness = new Freshness("alert");
+    this.failed = this.freshness.element;
     this.headings = h("tr");
     this.body = h("tbody", { keydown: (/** @type {KeyboardEvent} */ event) => this.#key(event) });
     this.empty = h("p", { class: "empty", hidden: true });
@@ -106,13 +108,16 @@ export class List {
       "div",
       { class: "list" },
       h("header", { class: "head" }, h("div", {}, h("h1", {}, kind.title), this.state_),
-        h("div", { class: "actions" }, h("label", { class: "tick" }, this.live, "Live"), h("button", { type: "button", class: "csv", title: "Download this list as CSV", click: () => void this.download() }, "CSV"),
-          h("button", { type: "button", class: "csv", title: "Download this list as JSON, with exact values", click: () => void this.downloadJson() }, "JSON"))),
+        h("div", { class: "actions" }, h("label", { class: "tick" }, this.live, "Live"),
+          this.#exportButton("CSV", "Download this list as CSV", (rows) => this.#saveCsv(rows)),
+          this.#exportButton("JSON", "Download this list as JSON, with exact values", (rows) => this.#saveJson(rows)))),
       toolbar(this.search, ...kind.filters.map((each) => this.#filter(each)), ...(kind.tools ?? [])),
       this.failed,
       h("div", { class: "card sheet" }, h("table", {}, h("thead", {}, this.headings), this.body), this.empty),
       this.pages,
     );
+    this.wake = () => void this.refresh();
+    document.addEventListener("acted", this.wake);
     void this.refresh();
   }
 
@@ -135,9 +140,7 @@ export class List {
   async refresh() {
     const started = performance.now();
     clearTimeout(this.timer);
-    const [size] = await Promise.all([this.kind.size?.().catch(() => 0), this.update(true)]);
-    this.size = size ?? 0;
-    this.#drawState(this.#shown().length, false);
+    await this.update(true);
     this.#wait(Math.max(REFRESH_MS, REST * (performance.now() - started)));
   }
 
@@ -178,22 +181,34 @@ export class List {
     this.closed = true;
     clearTimeout(this.timer);
     clearTimeout(this.typing);
+    document.removeEventListener("acted", this.wake);
     this.rows.stop();
   }
 
-  /** Download the list as CSV, up to ROWS_MAX rows. */
-  async download() {
-    await this.rows.until(ROWS_MAX);
-    const rows = this.#shown().map((row) => this.columns.map(({ kind, order, exported = order }) => (kind?.includes("time") ? new Date(Number(order(row))).toISOString() : exported(row))));
-    const text = [this.columns.map((each) => each.title), ...rows].map((row) => row.map(cell).join(",")).join("\r\n");
+  /** Create a button that downloads the list, up to ROWS_MAX rows. @param {string} label @param {string} title @param {(rows: Row[]) => void} write */
+  #exportButton(label, title, write) {
+    const download = async () => {
+      await this.rows.until(ROWS_MAX);
+      const rows = this.#shown();
+      write(rows);
+      const text = `Exported ${several(rows.length, this.kind.one, this.many)}.`;
+      if (this.rows.full) throw new Problem(`${text} The list has more; search to narrow it down.`, 0, "partly");
+      return onAllNodes(this.rows.from, text);
+    };
+    return Object.assign(action(label, download, { needs: "read" }), { className: "csv", title });
+  }
+
+  /** @param {Row[]} rows */
+  #saveCsv(rows) {
+    const cells = rows.map((row) => this.columns.map(({ kind, order, exported = order }) => (kind?.includes("time") ? new Date(Number(order(row))).toISOString() : exported(row))));
+    const text = [this.columns.map((each) => each.title), ...cells].map((row) => row.map(cell).join(",")).join("\r\n");
     save(`relay-${this.kind.path}.csv`, "text/csv;charset=utf-8", "\ufeff", text, "\r\n");
   }
 
-  /** Download the rows as the node sent them, up to ROWS_MAX. */
-  async downloadJson() {
-    await this.rows.until(ROWS_MAX);
-    const rows = this.#shown().map((row) => withReadableBody(/** @type {object} */ (row)));
-    save(`relay-${this.kind.path}.json`, "application/json", indented(stringify(rows)), "\n");
+  /** Save the rows as the node sent them. @param {Row[]} rows */
+  #saveJson(rows) {
+    const readable = rows.map((row) => withReadableBody(/** @type {object} */ (row)));
+    save(`relay-${this.kind.path}.json`, "application/json", indented(stringify(readable)), "\n");
   }
 
   /** Highlight the selected row. @param {string} id */
@@ -211,10 +226,7 @@ export class List {
 
   /** @param {string} name @param {string} value */
   set(name, value) {
-    if (value) this.state.set(name, value);
-    else this.state.delete(name);
-    if (name !== "page") this.state.delete("page");
-    replaceAddress(this.address(this.open));
+    share(this.state, { page: "", [name]: value });
     this.update();
   }
 
@@ -256,13 +268,14 @@ export class List {
     if (!stale) this.draw();
     try {
       await Promise.all([this.#seek(stale), fresh.until(this.sorted ? ROWS_MAX : (this.page + 1) * PAGE + 1)]);
-      if (rows === this.rows) this.failed.hidden = true;
+      if (rows === this.rows) this.freshness.record(this.element);
       if (stale && rows === this.rows && !rows.reading && (fresh.ended || fresh.full || (!this.sorted && fresh.all.length > (this.page + 1) * PAGE))) {
-        Object.assign(rows, { all: fresh.all, next: fresh.next, from: fresh.from, ended: fresh.ended, old: false, wanted: 0 });
+        Object.assign(rows, { all: fresh.all, next: fresh.next, from: fresh.from, ended: fresh.ended, isCut: fresh.isCut, old: false, wanted: 0 });
       }
     } catch (error) {
-      this.failed.textContent = /** @type {Error} */ (error).message;
-      this.failed.hidden = false;
+      if (rows !== this.rows) return;
+      if (rows.old) rows.all = []; // They belong to the previous query.
+      this.freshness.record(this.element, /** @type {Error} */ (error));
     }
     if (rows === this.rows) this.draw();
   }
@@ -346,16 +359,15 @@ export class List {
   #drawState(shown, reading) {
     const { all, ended, full, old } = this.rows;
     const { one, order } = this.kind;
-    const size = Math.max(this.size, shown);
-    const whole = this.size ? several(size, one, this.many) : `more than ${count(shown)} ${this.many}`;
+    if (!this.failed.hidden) return update(this.state_, "State unknown");
     /** @type {string} */
     let text;
     if (old || (!all.length && !ended)) text = "loading …";
-    else if (this.sorted && reading) text = `${count(shown)}${this.size ? ` of ${whole}` : ""} loaded …`;
-    else if (full || (ended && !this.filtered && this.#order()[0] && size > shown)) text = `the first ${count(all.length)} of ${whole}`;
-    else if (this.filtered && this.size) text = ended ? `${count(shown)} of ${whole}` : `more than ${count(shown)} of ${whole}`;
-    else text = ended ? several(shown, one, this.many) : whole;
+    else if (this.sorted && reading) text = `${count(shown)} loaded …`;
+    else if (full) text = `only the first ${several(all.length, one, this.many)}`;
+    else text = `${ended ? "" : "at least "}${several(shown, one, this.many)}`;
     if (!this.state.has("sort") && shown > 1) text += `, ${order}`;
+    if (!this.live.checked) text += `, as of ${timeOfDay(this.freshness.loadedAt, true)}`;
     update(this.state_, text, answered(this.rows.from));
   }
 

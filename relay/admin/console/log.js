@@ -3,9 +3,9 @@
 /** @import {LineShown, RefusalShown} from "./operations.js" */
 
 import { ask } from "./api.js";
-import { h, marked, named, searchField, toolbar, update } from "./dom.js";
+import { h, marked, named, searchField, shared, toolbar, update } from "./dom.js";
 import { count, dateAndTime, several, since, timeOfDay } from "./format.js";
-import { answered, chooser, nodeName } from "./nodes.js";
+import { answered, chooser, describeNode, nodeName } from "./nodes.js";
 import { Polled } from "./reader.js";
 
 const LINES_MAX = 1000;
@@ -19,7 +19,8 @@ export class Refusals extends Polled {
     this.state = state;
     const again = () => void this.read();
     this.search = searchField("Search rejections", state, again);
-    this.what = h("select", { "aria-label": "Type of rejection", change: again }, h("option", { value: "" }, "All types"), ...Object.entries(WHATS).map(([value, label]) => h("option", { value }, label)));
+    this.what = shared(state, "what", again, h("select", { "aria-label": "Type of rejection" },
+      h("option", { value: "" }, "All types"), ...Object.entries(WHATS).map(([value, label]) => h("option", { value }, label))));
     this.list = h("ul", { class: "refusals" });
     this.element.append(toolbar(this.search, this.what), this.list);
     again();
@@ -61,35 +62,50 @@ export class Log extends Polled {
   constructor(state) {
     super("Log", 2000);
     this.state = state;
-    /** @type {LineShown[]} */
-    this.lines = [];
     this.next = 0;
-    const reload = () => {
-      this.next = 0;
-      this.lines = [];
-      void this.read();
-    };
-    this.search = searchField("Search the log", state, reload);
-    this.level = h("select", { "aria-label": "Level", change: reload }, ...LEVELS.map((each) => h("option", { value: each, selected: each === "info" }, `${each} and above`)));
-    this.tools.append(chooser(state, reload));
+    /** The filter with which the lines were loaded. */
+    this.filter = "";
+    /** Identifies the process that wrote the last lines. Each one numbers its lines from 1. */
+    this.run = "";
+    const again = () => void this.read();
+    this.search = searchField("Search the log", state, again);
+    this.level = shared(state, "level", again, h("select", { "aria-label": "Level" }, ...LEVELS.map((each) => h("option", { value: each, selected: each === "info" }, `${each} and above`))));
+    this.tools.append(chooser(state));
     this.list = h("ol", { class: "lines card", tabindex: 0, "aria-label": "Log lines, oldest first" });
     this.element.append(toolbar(this.search, this.level), this.list);
     void this.read();
   }
 
   async load() {
-    const asked = this.next;
-    const found = await ask("node.log", { level: /** @type {typeof LEVELS[number]} */ (this.level.value), search: this.search.value.trim(), after: asked, limit: LINES_MAX, node: this.state.get("node") ?? "" });
-    if (this.closed || asked !== this.next) return;
-    this.next = found.next;
-    this.lines = [...this.lines, ...found.lines].slice(-LINES_MAX);
-    update(this.under, this.lines.length ? `The last ${several(this.lines.length, "line")} from the node's in-memory log` : "No matching lines.");
-    const atEnd = this.list.scrollTop + this.list.clientHeight > this.list.scrollHeight - 40;
-    if (found.lines.length || !asked) update(this.list, ...this.lines.map((each) => h("li", { class: each.level, "data-id": each.number },
-      h("time", { title: dateAndTime(each.at_ms) }, timeOfDay(each.at_ms, true)), h("span", { class: "level" }, each.level), h("span", { class: "text", dir: "auto" }, h("small", {}, each.logger), " ", each.text))));
-    if (atEnd || asked === 0) this.list.scrollTop = this.list.scrollHeight;
+    const node = this.state.get("node") ?? "";
+    const filter = { level: /** @type {typeof LEVELS[number]} */ (this.level.value), search: this.search.value.trim() };
+    const shown = await ask("node.show", { node });
+    const run = `${shown.node} ${shown.started_at_ms}`;
+    const isNewFilter = JSON.stringify(filter) !== this.filter;
+    const after = isNewFilter || run !== this.run ? 0 : this.next;
+    const { lines, next } = await ask("node.log", { ...filter, after, limit: LINES_MAX, node });
+    if (this.closed) return;
+
+    const { list } = this;
+    const atEnd = list.scrollTop + list.clientHeight > list.scrollHeight - 40;
+    if (isNewFilter) list.replaceChildren();
+    else if (run !== this.run) list.append(mark("The node has restarted, or another one has answered. Its lines follow."));
+    else if (next - after > LINES_MAX) list.append(mark("Lines may be missing here, because many were written at once."));
+    list.append(...lines.map(lineItem));
+    for (const item of [...list.children].slice(0, -LINES_MAX)) item.remove();
+    if (atEnd || isNewFilter) list.scrollTop = list.scrollHeight;
+    Object.assign(this, { next, run, filter: JSON.stringify(filter) });
+    const total = list.querySelectorAll("time").length;
+    update(this.under, `${total ? `The last ${several(total, "line")}` : "No matching lines"} in the in-memory log of ${describeNode(node)}`);
   }
 }
+
+/** @param {string} text */
+const mark = (text) => h("li", { class: "break warn" }, text);
+
+/** @param {LineShown} line */
+const lineItem = ({ level, at_ms, logger, text }) => h("li", { class: level },
+  h("time", { title: dateAndTime(at_ms) }, timeOfDay(at_ms, true)), h("span", { class: "level" }, level), h("span", { class: "text", dir: "auto" }, h("small", {}, logger), " ", text));
 
 /** Describe who was rejected. The names in a failed login are unverified, so they link nowhere. @param {RefusalShown} row */
 function rejectedClient(row) {

@@ -1,28 +1,31 @@
 /**
  * The console's entry point: handles signing in, and routes URLs to pages.
  *
- *     /console#/sessions/ID?q=ann    a page, the selected item and the page's state; can be bookmarked
- *     /console#relay_…               a single-use ticket, which is removed from the URL immediately
+ *     /console?realm=acme#/sessions/ID?q=ann    a realm, a page, the selected item and the page's state; can be bookmarked
+ *     /console#relay_…                          a single-use ticket, which is removed from the URL immediately
  *
  * Browsers do not send the fragment (after #) to any server.
  */
 
-import { authEvents, may, Problem, restoreLogin, signIn, signOut, SITE_LOGIN, who } from "./api.js";
+import { authEvents, may, Problem, realm, restoreLogin, signIn, signOut, signOuts, SITE_LOGIN, who } from "./api.js";
 import { Application } from "./application.js";
 import { Banner } from "./banner.js";
 import { bridges } from "./bridges.js";
 import { channels, retained } from "./channels.js";
 import { Cluster } from "./cluster.js";
-import { h, put, svg } from "./dom.js";
+import { dismissNotices, h, marked, notify, put, settleAddress, svg } from "./dom.js";
+import { discardDrafts } from "./drafts.js";
 import { Features, OPTIONAL_PAGES } from "./features.js";
 import { showHelp } from "./help.js";
 import { keys } from "./keys.js";
 import { Log, Refusals } from "./log.js";
 import { Maintenance } from "./maintenance.js";
 import { Network } from "./network.js";
+import { describeNode } from "./nodes.js";
 import { Overview } from "./overview.js";
 import { procedures } from "./procedures.js";
 import { queues } from "./queues.js";
+import { addressIn, realmChooser, realms } from "./realms.js";
 import { Reference } from "./reference.js";
 import { rooms } from "./rooms.js";
 import { schedules } from "./schedules.js";
@@ -63,7 +66,12 @@ const GROUPS = [
   }],
 ];
 /** @type {Record<string, [string, Make, string]>} pages that are reached from another page, with that page's URL name */
-const SUBPAGES = { retained: ["Last values", retained, "channels"], schedules: ["Schedules", schedules, "queues"] };
+const SUBPAGES = { retained: ["Last values", retained, "channels"], schedules: ["Schedules", schedules, "queues"], realms: ["Realms", realms, "overview"] };
+/** What a page shows of all realms, whichever is chosen. @type {Record<string, string>} */
+const ACROSS_REALMS = {
+  overview: "The charts and totals cover", keys: "Keys, locks and leases belong to",
+  ...Object.fromEntries(["cluster", "application", "log", "maintenance", "settings"].map((name) => [name, "This page covers"])),
+};
 const PAGES = Object.assign({}, SUBPAGES, ...GROUPS.map(([, pages]) => pages));
 /** SVG paths in a square of 16 units. @type {Record<string, string>} */
 const ICONS = {
@@ -77,6 +85,8 @@ const ICONS = {
   trace: "M2 3h6M5 8h6m-2 5h5", try: "M4 2v12l9-6z", tokens: "M5 8a3 3 0 1 0 .1 0M7 9l7-7m-2 2 2 2", api: "M5 4 1 8l4 4m6-8 4 4-4 4",
   refusals: "M8 2a6 6 0 1 0 .1 0M4 4l8 8", log: "M3 1h10v14H3zm3 4h4M6 8h4m-4 3h2", maintenance: "M2 14l6-6a4 4 0 0 1 3-6v3h3A4 4 0 0 1 8 8", settings: "M2 5h12M2 11h12M6 3v4m4 2v4",
 };
+const WAYS_IN = "A node on a terminal prints a link that signs you in. If it has a configuration file, you can also run "
+  + "`relay key api NAME --role operate --add-to FILE`, and reload the node. The browser stores a temporary key, never your own.";
 const THEMES = ["auto", "light", "dark"];
 const THEME = "relay-console-theme";
 
@@ -87,6 +97,9 @@ let banner;
 /** @type {Features | undefined} */
 let features;
 let shown = "";
+/** Says whose data the page has. */
+let scope = h("div");
+const source = h("span");
 
 /** Parse the URL into the page name, the selected item and the page's state. */
 function address() {
@@ -98,7 +111,7 @@ function address() {
   } catch {
     // The URL has an invalid % escape, so select nothing.
   }
-  return { name: name in PAGES ? name : "overview", id: thing, state: new URLSearchParams(query) };
+  return { name: Object.hasOwn(PAGES, name) ? name : "overview", id: thing, state: new URLSearchParams(query) };
 }
 
 /** Show the page named in the URL. */
@@ -106,6 +119,8 @@ function go() {
   const { name, id, state } = address();
   const main = document.querySelector("main.page");
   if (!main) return;
+  closeDialogs();
+  settleAddress();
   if (page?.open && name === shown && `${page.state}` === `${state}`) return page.open(id);
   page?.close();
   shown = name;
@@ -113,7 +128,7 @@ function go() {
   const [title, make, place = name] = PAGES[name];
   page = make(id, state);
   document.title = `${title} · relay`;
-  put(main, banner?.element, page.element);
+  put(main, scope, banner?.element, page.element);
   places(false);
   const button = document.querySelector(".menu");
   if (button) button.textContent = title;
@@ -121,6 +136,11 @@ function go() {
     if (link.getAttribute("href") === `#/${place}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
+  describeSurroundings();
+}
+
+function describeSurroundings() {
+  put(source, `${shown in ACROSS_REALMS ? `${ACROSS_REALMS[shown]} all realms. ` : ""}Served by ${describeNode()}.`);
   hideUnused();
 }
 
@@ -140,19 +160,35 @@ function places(open) {
   bar?.querySelector(".menu")?.setAttribute("aria-expanded", String(now ?? false));
 }
 
+function closeDialogs() {
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+}
+
 function leave() {
+  closeDialogs();
   page?.close();
   page = undefined;
   banner?.close();
   features?.close();
 }
 
+/** End the login, and discard what the user has typed, including the form that the URL may hold. */
+async function signOutHere() {
+  leave();
+  dismissNotices();
+  discardDrafts();
+  history.replaceState(null, "", location.hash.split("?")[0]);
+  ask(who() && (await signOut()));
+}
+
 /** Render the navigation, then the current page. */
 function enter() {
-  banner?.close();
+  leave();
   banner = new Banner();
-  features?.close();
-  features = new Features(hideUnused);
+  features = new Features(describeSurroundings);
+  const wanted = new URLSearchParams(location.search).get("realm") ?? realm();
+  history.replaceState(null, "", addressIn(realm(), location.hash));
+  scope = h("div", { class: "scope" }, realmChooser(), source);
   put(
     document.body,
     h("a", { class: "skip", href: "#main", click: (/** @type {Event} */ event) => {
@@ -169,14 +205,15 @@ function enter() {
           svg("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: ICONS[name] })), each))))),
       h("div", { class: "me" }, h("span", { class: "who", title: who() }, h("small", {}, "Signed in as "), h("bdi", {}, who())), themes(),
         h("button", { type: "button", id: "help", click: help }, "Help"),
-        h("button", { type: "button", id: "sign-out", hidden: SITE_LOGIN, click: async () => {
-          leave();
-          ask(await signOut());
+        h("button", { type: "button", id: "sign-out", hidden: SITE_LOGIN, click: () => {
+          signOuts.postMessage(null);
+          void signOutHere();
         } }, "Sign out")),
     ),
     h("main", { class: "page", id: "main", tabindex: -1 }),
   );
   go();
+  if (wanted !== realm()) notify(`The link is for the realm ${wanted}, but your key belongs to ${realm()}.`, "refused");
 }
 
 function help() {
@@ -230,7 +267,7 @@ function ask(problem = "") {
     document.body,
     h("main", { class: "door" }, h("form", { class: "card", submit }, h("img", { src: "./icon.svg", alt: "", width: 44, height: 44 }),
       h("h1", {}, "relay console"), h("input", { autocomplete: "username", value: "relay console", hidden: true }), h("label", { for: "key" }, "API key"), key, failed, button,
-      h("p", { class: "about" }, "Create an API key with ", h("code", {}, "relay key api NAME --role operate"), ". The browser stores a temporary key, never your own."))),
+      h("p", { class: "about" }, ...marked(WAYS_IN)))),
   );
   key.focus();
 }
@@ -263,7 +300,7 @@ async function start() {
   if (SITE_LOGIN) return startWithSiteLogin();
   const ticket = /^#(relay_[\w-]+)$/.exec(location.hash)?.[1];
   if (ticket) {
-    history.replaceState(null, "", location.pathname);
+    history.replaceState(null, "", location.pathname + location.search);
     try {
       await signIn(ticket);
     } catch (error) {
@@ -280,13 +317,17 @@ document.addEventListener("keydown", (event) => {
     event.preventDefault();
     page.search.select();
   } else if (event.key === "Escape" && !document.querySelector("dialog[open]")) {
+    dismissNotices();
     /** @type {HTMLElement | null} */ (document.querySelector(".detail .close"))?.click();
   }
 });
 window.addEventListener("hashchange", () => (/^#relay_/.test(location.hash) ? void start() : go()));
-authEvents.addEventListener("out", () => {
+authEvents.addEventListener("out", (event) => {
+  const { detail } = /** @type {CustomEvent<string>} */ (event);
   if (SITE_LOGIN) showSiteProblem("The site has signed you out.");
-  else ask("You were signed out in another tab, or because your sign-in expired or the node restarted.");
+  else ask(`You were signed out: ${detail.startsWith("unknown API key") ? "the sign-in expired, or the node restarted" : detail}.`);
 });
+authEvents.addEventListener("changed", enter);
+signOuts.addEventListener("message", () => SITE_LOGIN || void signOutHere());
 applyTheme();
 await start();

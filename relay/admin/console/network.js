@@ -7,11 +7,10 @@
  * @import {Column} from "./table.js"
  */
 
+import { action, confirm, onAllNodes, send } from "./actions.js";
 import { ask } from "./api.js";
-import { confirm } from "./confirm.js";
-import { action } from "./detail.js";
-import { h, named, replaceAddress, searchField, toolbar, update } from "./dom.js";
-import { address, bytes, count, duration } from "./format.js";
+import { h, named, searchField, toolbar, update } from "./dom.js";
+import { address, bytes, count, duration, several } from "./format.js";
 import { answered, loadNames, nodeName, nodesOf } from "./nodes.js";
 import { Polled } from "./reader.js";
 import { table } from "./table.js";
@@ -137,8 +136,15 @@ const allocations = () => new Section({
 /** Complete the URL of a tunnel on a node that does not know its public host. @param {string} url */
 const withHost = (url) => url.replace("://:", `://${location.hostname}:`);
 
-/** @param {(row: TunnelShown) => void} close @returns {Section<TunnelShown>} */
-const tunnels = (close) => new Section({
+/** @param {TunnelShown} row */
+async function closeTunnel({ tunnel, streams, realm }) {
+  const happens = ["It accepts no new connections, through any of the clients that serve it.", `${several(streams, "open connection continues", "open connections continue")}.`];
+  await confirm(`Close the tunnel ${tunnel}?`, happens, "Close tunnel", { realm });
+  return onAllNodes(await send("tunnel.close", { tunnel, realm }), `The tunnel ${tunnel} is closed.`);
+}
+
+/** @returns {Section<TunnelShown>} */
+const tunnels = () => new Section({
   name: "tunnels",
   title: "Tunnels",
   empty: "No tunnels are open. The command relay expose opens one.",
@@ -160,7 +166,7 @@ const tunnels = (close) => new Section({
     ["In", "number", (row) => bytes(row.bytes_in)],
     ["Out", "number", (row) => bytes(row.bytes_out)],
     isClustered && ["Node", "", (row) => nodeName(row.node)],
-    ["Action", "number", (row) => action("Close …", () => close(row), { bad: true })],
+    ["Action", "number", (row) => action("Close …", () => closeTunnel(row), { bad: true })],
   ],
 });
 
@@ -169,38 +175,24 @@ export class Network extends Polled {
   constructor(state) {
     super("Network", 2000);
     this.state = state;
-    this.sections = [conversations(), tunnels((row) => void this.#closeTunnel(row)), allocations()];
+    this.sections = [conversations(), tunnels(), allocations()];
     this.search = searchField("Search users and tunnels", state, () => this.#typed());
     this.body = h("div", { class: "cards stack network" });
     this.element.append(toolbar(this.search), this.body);
-    update(this.under, "How clients reach each other. The clients report their own paths and reasons.");
-    this.loads = 0;
     void this.read();
   }
 
   async load() {
-    const load = ++this.loads;
     const search = this.state.get("q") ?? "";
     /** @type {Child[]} */
     const parts = await Promise.all(this.sections.map((section) => section.render(search, () => void this.read())));
-    // A slow response to an earlier search must not replace a newer one.
-    if (!this.closed && load === this.loads) update(this.body, ...parts);
+    update(this.under, "How clients reach each other. The clients report their own paths and reasons.");
+    update(this.body, ...parts);
   }
 
   #typed() {
-    const search = this.search.value.trim();
-    if (search) this.state.set("q", search);
-    else this.state.delete("q");
-    replaceAddress(search ? `#/network?${this.state}` : "#/network");
     for (const section of this.sections) section.cursors = [""];
     clearTimeout(this.timer);
     this.timer = setTimeout(() => this.read(), TYPING_MS);
-  }
-
-  /** @param {TunnelShown} row */
-  async #closeTunnel({ tunnel }) {
-    const happens = ["It accepts no new connections, through any of the clients that serve it. Open connections continue."];
-    if (await confirm(`Close the tunnel ${tunnel}?`, happens, "Close tunnel") === null) return;
-    await this.change(() => ask("tunnel.close", { tunnel }), `The tunnel ${tunnel} is closed.`);
   }
 }

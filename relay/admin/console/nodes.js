@@ -3,7 +3,7 @@
 /** @import {Missing, View} from "./operations.js" */
 
 import { ask, clusterStatus } from "./api.js";
-import { h, put } from "./dom.js";
+import { addressWith, h, put } from "./dom.js";
 import { nodeNames as names } from "./format.js";
 
 /** @typedef {{answered?: number, missing?: readonly Missing[]}} Answered the fields of a reply that say which nodes answered */
@@ -11,15 +11,8 @@ import { nodeNames as names } from "./format.js";
 /** Return the number of nodes that were queried. @param {Answered} reply */
 export const nodesOf = ({ answered = 1, missing = [] }) => answered + missing.length;
 
-/**
- * Return the total count, or 0 if it is unknown because several nodes may have counted the same item.
- * @param {import("./operations.js").NodeShown} reply
- * @param {"users" | "channels" | "procedures"} what
- */
-export const total = (reply, what) => (nodesOf(reply) > 1 ? 0 : reply[what]);
-
 /** Render a warning such as "2 of 3 nodes answered", or null if all did. @param {Answered} reply */
-export const answered = (reply) => (reply.missing?.length ? h("span", {}, " · ", h("strong", { class: "warn", title: reply.missing.map((each) => `node ${nodeName(each.node)}: ${each.why}`).join("\n") },
+export const answered = (reply, separator = " · ") => (reply.missing?.length ? h("span", {}, separator, h("strong", { class: "warn", title: reply.missing.map((each) => `node ${nodeName(each.node)}: ${each.why}`).join("\n") },
   `${reply.answered} of ${nodesOf(reply)} nodes answered`)) : null);
 
 /**
@@ -40,6 +33,10 @@ const RANDOM_NUMBERS = ["redis", "mesh", "bus"];
 const NAMES_MAX = 1000;
 
 let areNamesLoaded = false;
+/** The ID of the node that serves the console. */
+let servingId = "";
+/** Whether the user has just used the node selector, which the new page replaces. */
+let wasChoosing = false;
 
 /** @type {Map<string, string>} */
 const namesById = new Map();
@@ -72,26 +69,47 @@ export const nameOfNodeId = (id) => namesById.get(id);
 /** Like `nodeName`, but for a label that stands alone, where a bare number would be unclear. @param {string} node */
 export const nodeLabel = (node) => names.get(node) ?? `Node ${node}`;
 
+/** @param {string} id */
+export function rememberServingNode(id) {
+  servingId = id;
+}
+
+/** Name a node within a sentence. @param {string} [node] its number; by default, the node that serves the console */
+export function describeNode(node) {
+  const name = node ? nodeName(node) : namesById.get(servingId);
+  return name ? `node ${name}` : `the node at ${location.host}`;
+}
+
 /**
  * Create the node selector, which stays hidden if there is only one node.
+ * A choice opens the page anew, so that it never shows one node's data under the name of another.
  * @param {URLSearchParams} state
- * @param {() => void} changed
  * @param {string} [all] the label of the option for all nodes; omit it to require a single node
  * @param {boolean} [workers] whether individual workers can be selected
  */
-export function chooser(state, changed, all, workers = true) {
-  const select = h("select", { "aria-label": "Node", hidden: true, change: () => {
-    if (select.value) state.set("node", select.value);
-    else state.delete("node");
-    changed();
+export function chooser(state, all, workers = true) {
+  const chosen = state.get("node") ?? "";
+  const select = h("select", { "aria-label": "Node", hidden: !chosen, change: () => {
+    const others = [...state].filter(([name]) => name !== "node" && name !== "page");
+    wasChoosing = true;
+    location.assign(addressWith(new URLSearchParams(select.value ? [...others, ["node", select.value]] : others)));
   } });
-  void ask("cluster.show", {}).then(async (cluster) => {
-    const { by, nodes } = cluster;
-    if (nodes.length < 2 || (by === "workers" && !workers)) return;
+  /** @param {readonly {node: string, here: boolean}[]} nodes */
+  const offer = (nodes) => {
+    const isListed = !chosen || nodes.some(({ node }) => node === chosen);
+    const options = [...nodes, ...(isListed ? [] : [{ node: chosen, here: false }])].map(({ node, here }) =>
+      h("option", { value: here && !all && node !== chosen ? "" : node }, `${nodeLabel(node)}${here ? " (this node)" : ""}`));
+    put(select, all && h("option", { value: "" }, all), ...options);
+    select.value = chosen;
+  };
+  offer([]);
+  void ask("cluster.show", {}).then(async ({ by, nodes }) => {
+    if (!chosen && (nodes.length < 2 || (by === "workers" && !workers))) return;
     await loadNames();
-    put(select, all && h("option", { value: "" }, all), ...nodes.map((each) => h("option", { value: each.here && !all ? "" : each.node }, `${nodeLabel(each.node)}${each.here ? " (this node)" : ""}`)));
-    select.value = state.get("node") ?? "";
+    offer(nodes);
     select.hidden = false;
-  }).catch(() => {});
+    if (wasChoosing) select.focus();
+    wasChoosing = false;
+  }).catch(() => {}); // The page shows the same failure.
   return select;
 }

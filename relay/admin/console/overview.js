@@ -7,7 +7,7 @@
 import { ask, clusterStatus } from "./api.js";
 import { Attention } from "./attention.js";
 import { Chart, last, symbol } from "./chart.js";
-import { h, named, pairs, update } from "./dom.js";
+import { h, named, pairs, share, update } from "./dom.js";
 import { bytes, count, dateAndTime, duration, milliseconds, rate, several, timeOfDay } from "./format.js";
 import { answered, chooser, nameOfNodeId, nodeName, nodesOf, rememberNames } from "./nodes.js";
 import { Polled } from "./reader.js";
@@ -57,11 +57,8 @@ export class Overview extends Polled {
     this.missingCount = 0;
     this.ended = new EndedProblems();
     /** @type {"minutes" | "day"} */
-    this.span = "minutes";
-    this.tools.append(chooser(state, () => {
-      history.replaceState(null, "", `#/overview${state.size ? `?${state}` : ""}`);
-      void this.read();
-    }, "All nodes"), this.#spans());
+    this.span = state.get("span") === "day" ? "day" : "minutes";
+    this.tools.append(chooser(state, "All nodes"), this.#spans());
     this.element.classList.add("overview");
     this.element.append(
       this.attention.element,
@@ -86,6 +83,7 @@ export class Overview extends Polled {
     return h("fieldset", { class: "choice" }, h("legend", { class: "unseen" }, "Time range"), ...spans.map(([span, label]) =>
       h("label", {}, h("input", { type: "radio", name: "span", checked: span === this.span, change: () => {
         this.span = span;
+        share(this.state, { span: span === "day" ? span : "" });
         void this.read();
       } }), h("span", {}, label))));
   }
@@ -97,7 +95,7 @@ export class Overview extends Polled {
       ask("node.charts", { span, of_node: this.state.get("node") ?? "" }), ask("node.show", { node }).catch((error) => this.#absent(node, error)), clusterStatus(),
     ]);
     rememberNames(views);
-    if (!this.closed && span === this.span && node === (this.state.get("node") ?? "all")) this.#draw(figures, shown, views.filter((each) => node === "all" || each.node === node));
+    if (!this.closed && span === this.span) this.#draw(figures, shown, views.filter((each) => node === "all" || each.node === node));
   }
 
   /** Report that the chosen node does not answer. Its past can still be shown. @param {string} node @param {Error} error */
@@ -105,11 +103,6 @@ export class Overview extends Polled {
     if (node === "all") throw error;
     update(this.under, h("strong", { class: "warn" }, `Node ${nodeName(node)} does not answer: ${error.message}`));
     return undefined;
-  }
-
-  /** @param {string} text */
-  fail(text) {
-    super.fail(`${text} Showing the last known values; retrying …`);
   }
 
   /**

@@ -9,7 +9,7 @@ import { ask } from "./api.js";
 import { Detail, Split } from "./detail.js";
 import { h, named } from "./dom.js";
 import { count, since } from "./format.js";
-import { nodeColumn, nodeName, total } from "./nodes.js";
+import { nodeColumn, nodeName } from "./nodes.js";
 import { state } from "./sessions.js";
 import { Signature } from "./signature.js";
 
@@ -30,10 +30,6 @@ const KIND = {
     return { rows: page.procedures, next: page.next, from: page };
   },
   find: async (term) => (await ask("procedure.list", { pattern: term, plugins: true, limit: 1000 }).catch(() => ({ procedures: [] }))).procedures,
-  size: async () => {
-    const node = await ask("node.show", { node: "all" });
-    return total({ ...node, procedures: node.procedures + node.plugin_procedures }, "procedures");
-  },
   id: (each) => each.procedure,
   columns: [
     { name: "procedure", title: "Procedure", order: (each) => each.procedure, cell: (each) => named(each.procedure) },
@@ -66,7 +62,7 @@ class ProcedureDetail extends Detail {
     const plugin = listed.find((each) => each.procedure === this.id)?.plugin;
     if (this.closed) return;
     if (plugin) return this.#showPlugin(plugin);
-    this.show([["Policy", seen.policy ? POLICIES[seen.policy] ?? seen.policy : "no provider"], ["Providers", count(seen.providers.length)], ["Pending calls", count(seen.calls.length)]]);
+    this.show([["Policy", seen.policy ? POLICIES[seen.policy] ?? seen.policy : "no provider"], ["Providers", count(seen.providers.length)], ["Pending calls", count(seen.calls.length)]], seen);
     this.part(this.providers, (seen.providers.length ? [h("h3", {}, "Providers"), h("ul", { class: "others" }, ...seen.providers.map((each) =>
       h("li", { "data-id": each.session }, h("a", { href: `#/sessions/${encodeURIComponent(each.session)}` }, state(each), named(each.user || each.session), each.device && h("small", {}, " ", h("bdi", {}, each.device)), each.node && h("small", {}, ` node ${nodeName(each.node)}`)),
         h("small", {}, each.pending ? `${count(each.pending)} pending · ` : "", since(each.since_at_ms)))))] : []));

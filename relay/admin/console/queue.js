@@ -2,15 +2,14 @@
 
 /** @import {QueueShown, WorkerPage, WorkerShown} from "./operations.js" */
 
+import { action, confirm, readOnlyNotice, send } from "./actions.js";
 import { ask } from "./api.js";
 import { Chart, last, SAMPLES, STEP_MS } from "./chart.js";
-import { confirm } from "./confirm.js";
-import { action, readOnlyNotice } from "./detail.js";
-import { h, named, notify, put, update } from "./dom.js";
+import { h, named, put, update } from "./dom.js";
 import { bytes, count, duration, rate, several } from "./format.js";
 import { targetOf } from "./job_copy.js";
 import { JobBrowser } from "./jobs.js";
-import { nodeLabel } from "./nodes.js";
+import { answered, describeNode, nodeLabel } from "./nodes.js";
 import { pluginName } from "./procedures.js";
 import { Polled } from "./reader.js";
 
@@ -97,9 +96,10 @@ export class QueuePage extends Polled {
   }
 
   async load() {
-    const [queue] = (await ask("queue.list", { pattern: this.name, samples: SAMPLES, limit: 1 })).queues;
+    const page = await ask("queue.list", { pattern: this.name, samples: SAMPLES, limit: 1 });
+    const [queue] = page.queues;
     if (this.closed) return;
-    update(this.under, ...summarize(queue));
+    update(this.under, ...(queue || !page.missing.length ? summarize(queue) : ["Not found"]), answered(page));
     this.#drawActions(queue);
     this.depth.show([queue?.depths ?? []], STEP_MS, Date.now(), SAMPLES);
     this.rates.show([queue?.enqueued ?? [], queue?.acked ?? []], STEP_MS, Date.now(), SAMPLES);
@@ -111,7 +111,7 @@ export class QueuePage extends Polled {
 
   /** @param {QueueShown | undefined} queue */
   #drawActions(queue) {
-    const pause = queue?.paused ? action("Resume", () => void this.#resume()) : action("Pause", () => void this.#pause());
+    const pause = queue?.paused ? action("Resume", () => this.#resume()) : action("Pause", () => this.#pause());
     pause.dataset.id = "pause";
     const push = new URLSearchParams([["what", "push"], ...Object.entries(targetOf(this.name))]);
     update(
@@ -119,42 +119,49 @@ export class QueuePage extends Polled {
       pause,
       h("a", { class: "button", href: `#/try?${push}` }, "Enqueue a job"),
       h("a", { class: "button", href: `#/trace?queue=${encodeURIComponent(this.name)}` }, "Trace"),
-      action("Purge …", () => void this.#purge(queue?.waiting ?? 0), { bad: true, cannot: !queue?.waiting && "Nothing is queued." }),
-      action("Purge results …", () => void this.#purgeResults(), { bad: true }),
+      action("Purge …", () => this.#purge(), { bad: true, cannot: !queue?.waiting && "Nothing is queued." }),
+      action("Purge results …", () => this.#purgeResults(), { bad: true }),
     );
   }
 
-  #pause() {
-    return this.change(() => ask("queue.pause", { queue: this.name }), `${this.name} is paused, and stays paused if the node restarts.`);
+  /** The node on which changes act if each node has its own queues, which is the one that serves the console. */
+  get #onlyNode() {
+    return this.jobs.localNode || undefined;
   }
 
-  #resume() {
-    return this.change(() => ask("queue.resume", { queue: this.name }), `${this.name} was resumed.`);
+  get #subject() {
+    return this.#onlyNode ? `${this.name} on ${describeNode(this.#onlyNode)}` : this.name;
+  }
+
+  async #pause() {
+    await send("queue.pause", { queue: this.name });
+    return `${this.#subject} is paused, and stays paused if the node restarts.`;
+  }
+
+  async #resume() {
+    await send("queue.resume", { queue: this.name });
+    return `${this.#subject} was resumed.`;
   }
 
   async #purgeResults() {
     const consequences = [
-      "The results of its finished jobs will be deleted permanently, and their followers will see them as gone.",
+      "The results of all its finished jobs will be deleted permanently, and their followers will see them as gone.",
       "Queued jobs and dead letters are not affected.",
     ];
-    if ((await confirm(`Purge the results of ${this.name}?`, consequences, "Purge results")) === null) return;
-    await this.change(() => ask("queue.forget", { queue: this.name }), `The results of ${this.name} were deleted.`);
+    await confirm(`Purge the results of ${this.name}?`, consequences, "Purge results", { node: this.#onlyNode });
+    const { messages } = await send("queue.forget", { queue: this.name });
+    return `${several(messages, "result")} of ${this.#subject} deleted.`;
   }
 
-  /** @param {number} waiting */
-  async #purge(waiting) {
+  async #purge() {
+    const [queue] = (await ask("queue.list", { pattern: this.name, node: this.#onlyNode, limit: 1 })).queues;
     const consequences = [
-      `${several(waiting, "job")} will be deleted permanently, including any that consumers have not acknowledged yet.`,
+      `${several(queue?.waiting ?? 0, "job")} will be deleted permanently, including any that consumers have not acknowledged yet.`,
       "Dead letters are not affected.",
     ];
-    if ((await confirm(`Purge ${this.name}?`, consequences, "Purge")) === null) return;
-    try {
-      const { messages } = await ask("queue.purge", { queue: this.name });
-      notify(`${several(messages, "job")} deleted.`);
-    } catch (error) {
-      notify(/** @type {Error} */ (error).message, true);
-    }
+    await confirm(`Purge ${this.name}?`, consequences, "Purge", { node: this.#onlyNode });
+    const { messages } = await send("queue.purge", { queue: this.name });
     this.jobs.isLive = true;
-    await this.read();
+    return `${several(messages, "job")} deleted.`;
   }
 }

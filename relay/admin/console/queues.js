@@ -24,7 +24,6 @@ const KIND = {
     return { rows: page.queues, next: page.next, from: page };
   },
   find: async (term) => (await ask("queue.list", { pattern: term, samples: SPARK, limit: 1000 }).catch(() => ({ queues: [] }))).queues,
-  size: async () => (await ask("node.show", { node: "all" })).queues,
   id: (each) => each.queue,
   columns: [
     { name: "queue", title: "Queue", order: (each) => each.queue, cell: (each) => h("span", { class: "who" }, named(each.queue), heldBack(each) && h("small", { class: "warn" }, heldBack(each)),

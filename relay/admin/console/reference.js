@@ -1,15 +1,16 @@
 /** The API page: every operation in the OpenAPI document, with its fields and a curl command. */
 
-import { CREDENTIALS } from "./api.js";
+import { API_URL, CREDENTIALS, inRealm } from "./api.js";
 import { h, marked, named, put, searchField, toolbar } from "./dom.js";
 import { several } from "./format.js";
 import { Polled } from "./reader.js";
+import { explainKey, writeSample } from "./samples.js";
 
-/** @typedef {{type?: string, description?: string, default?: unknown, enum?: unknown[], anyOf?: Schema[], $ref?: string, properties?: Record<string, Schema>, required?: string[]}} Schema */
-/** @typedef {{summary: string, description: string, tags: string[], requestBody: {content: {"application/json": {schema: Schema, example?: unknown}}}}} Post */
+/** @typedef {{type?: string, description?: string, default?: unknown, enum?: unknown[], anyOf?: Schema[], $ref?: string, properties?: Record<string, Schema>, required?: string[], minimum?: number}} Schema */
+/** @typedef {{summary: string, description: string, tags: string[], requestBody: {content: {"application/json": {schema: Schema, example?: object}}}}} Post */
 /** @typedef {{paths: Record<string, {post: Post, get?: object}>, components: {schemas: Record<string, Schema>}}} Document */
 
-const FILE = "./api/v1/openapi.json";
+const FILE = `${API_URL}openapi.json`;
 
 export class Reference extends Polled {
   /** @param {URLSearchParams} state */
@@ -26,6 +27,7 @@ export class Reference extends Polled {
   }
 
   async load() {
+    if (this.document) return;
     const answer = await fetch(FILE, { credentials: CREDENTIALS });
     if (!answer.ok) throw new Error(`The node responded with ${answer.status}`);
     this.document = await answer.json();
@@ -37,7 +39,7 @@ export class Reference extends Polled {
     if (!document) return;
     const part = this.search.value.trim().toLowerCase();
     const rows = Object.entries(document.paths).filter(([path, { post }]) => !path.includes("{") && `${path} ${post.summary}`.toLowerCase().includes(part));
-    put(this.under, `${several(rows.length, "operation")}. Each is also available on the command line, and to clients as $admin.NAME.`);
+    put(this.under, `${several(rows.length, "operation")}. Each is also available on the command line, and to clients as $admin.NAME. `, ...explainKey("admin", "*"));
     /** @type {Map<string, HTMLElement[]>} */
     const groups = new Map();
     for (const [path, { post, get }] of rows) {
@@ -52,14 +54,21 @@ export class Reference extends Polled {
 function operation(document, path, post, reads, open) {
   const { schema, example } = post.requestBody.content["application/json"];
   const { properties = {}, required = [] } = document.components.schemas[schema.$ref?.split("/").at(-1) ?? ""] ?? {};
-  const body = example ?? Object.fromEntries(required.map((each) => [each, "…"]));
-  const line = `curl -H 'Authorization: Bearer KEY' -H 'Content-Type: application/json' \\\n  -d '${JSON.stringify(body)}' ${location.origin}/api/v1${path}`;
+  const body = example ?? Object.fromEntries(required.map((name) => [name, placeholder(name, properties[name])]));
+  const line = writeSample("curl", path.slice(1), JSON.stringify(inRealm(body)));
   return h("details", { open }, h("summary", {}, h("code", {}, path.slice(1)), " ", h("span", { class: "about" }, ...marked(post.summary))),
     h("p", { class: "about" }, ...marked(post.description), reads && " Also accepts GET, with the fields in the query string."),
     h("dl", { class: "settings" }, ...Object.entries(properties).map(([name, each]) => h("div", {},
       h("dt", {}, h("code", {}, name), required.includes(name) && h("small", {}, "required")),
       h("dd", {}, ...marked(each.description ?? ""), h("small", {}, kind(each)))))),
     h("pre", { class: "value code" }, named(line)));
+}
+
+/** Return a valid value for a required field. @param {string} name @param {Schema} schema */
+function placeholder(name, { type = "", enum: choices, minimum = 1 }) {
+  /** @type {Record<string, unknown>} */
+  const values = { integer: minimum, number: minimum, array: [name.toUpperCase()], object: {} };
+  return choices?.[0] ?? values[type] ?? name.toUpperCase();
 }
 
 /** @param {Schema} schema */

@@ -5,11 +5,10 @@
  * @import {Listed} from "./list.js"
  */
 
+import { action, confirm, send } from "./actions.js";
 import { ask } from "./api.js";
 import { toWritten } from "./body.js";
-import { confirm } from "./confirm.js";
-import { action } from "./detail.js";
-import { h, named, notify } from "./dom.js";
+import { h, named } from "./dom.js";
 import { bytes, dateAndTime, since } from "./format.js";
 import { chooser } from "./nodes.js";
 import { line, whole } from "./value.js";
@@ -26,10 +25,9 @@ const exported = (value) => (value.restricted ? RESTRICTED : value.text ?? toWri
 /**
  * Describe the list. Nodes that do not share a store may have different values, so one of them can be chosen.
  * @param {URLSearchParams} state
- * @param {() => void} nodeChanged
  * @returns {Listed<RetainedShown>}
  */
-export const retainedList = (state, nodeChanged) => ({
+export const retainedList = (state) => ({
   path: "retained",
   title: "Last values",
   one: "last value",
@@ -47,22 +45,16 @@ export const retainedList = (state, nodeChanged) => ({
     { name: "at", title: "Published", kind: "time wide", order: (row) => row.at_ms, cell: (row) => since(row.at_ms) },
   ],
   filters: [],
-  tools: [chooser(state, nodeChanged, undefined, false)],
+  tools: [chooser(state, "", false)],
 });
 
-/**
- * Render a channel's last value for its detail panel.
- * @param {RetainedShown} value
- * @param {(change: () => Promise<void>) => Promise<void>} apply applies a change, and refreshes the panel
- */
-export function retainedSection(value, apply) {
+/** Render a channel's last value for its detail panel. @param {RetainedShown} value */
+export function retainedSection(value) {
   const remove = async () => {
     const consequences = ["New subscribers no longer receive it.", "Current subscribers receive an empty message."];
-    if ((await confirm(`Delete the last value of ${value.channel}?`, consequences, "Delete")) === null) return;
-    await apply(async () => {
-      const { deleted } = await ask("retained.delete", { channel: value.channel, node: value.node });
-      notify(deleted ? "Last value deleted." : "The channel no longer has a last value.");
-    });
+    await confirm(`Delete the last value of ${value.channel}?`, consequences, "Delete", { node: value.node || undefined });
+    const { deleted } = await send("retained.delete", { channel: value.channel, node: value.node });
+    return deleted ? "Last value deleted." : "The channel no longer has a last value.";
   };
   const facts = [
     `published ${dateAndTime(value.at_ms)}`,
@@ -73,6 +65,6 @@ export function retainedSection(value, apply) {
     h("h3", {}, "Last value"),
     value.restricted ? h("p", { class: "about" }, RESTRICTED) : whole(value),
     h("p", { class: "about" }, facts.filter(Boolean).join(" · ")),
-    h("div", { class: "actions" }, action("Delete last value …", () => void remove(), { bad: true })),
+    h("div", { class: "actions" }, action("Delete last value …", remove, { bad: true })),
   ];
 }

@@ -43,9 +43,10 @@ export const rooms = (id, state) => new Split(KIND, RoomDetail, id, state);
 /** @extends {Detail<RoomSummary>} */
 class RoomDetail extends Detail {
   async load() {
-    const [row] = (await ask("room.list", { pattern: this.id })).rooms;
+    const page = await ask("room.list", { pattern: this.id });
+    const [row] = page.rooms;
     if (this.closed) return;
-    if (!row) throw new Error("This room is not running.");
+    if (!row) throw new Error(page.missing.length ? "This room is not on any node that answers." : "This room is not running.");
 
     const properties = members(sourceOf(row.properties)).map(([name, value]) => h("div", {}, `${name}: ${value}`));
     this.show([

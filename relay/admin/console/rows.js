@@ -12,7 +12,8 @@ export const ROWS_MAX = 20_000;
 
 /**
  * @template Row
- * @typedef {{rows: readonly Row[], next: string, from: import("./nodes.js").Answered}} Found `from`: the reply itself
+ * @typedef {{rows: readonly Row[], next: string, from: import("./nodes.js").Answered, isCut?: boolean}} Found
+ *   `from` is the reply itself. `isCut`: the node has more rows, but no further page in this order.
  */
 
 /**
@@ -31,6 +32,7 @@ export class Rows {
     /** @type {import("./nodes.js").Answered} */
     this.from = {};
     this.ended = false;
+    this.isCut = false;
     /** Whether the rows are left over from the previous query. */
     this.old = false;
     this.wanted = 0;
@@ -39,9 +41,9 @@ export class Rows {
     this.changed = () => {};
   }
 
-  /** Whether loading stopped at ROWS_MAX with more rows remaining. */
+  /** Whether loading stopped at a limit, with more rows remaining. */
   get full() {
-    return !this.ended && !this.old && this.all.length >= ROWS_MAX;
+    return this.isCut || (!this.ended && !this.old && this.all.length >= ROWS_MAX);
   }
 
   /**
@@ -56,7 +58,7 @@ export class Rows {
 
   async #read() {
     while (!this.ended && (this.old || this.all.length < this.wanted)) {
-      const { rows, next, from } = await this.read(this.all.length && !this.old ? MORE : FIRST, this.next);
+      const { rows, next, from, isCut = false } = await this.read(this.all.length && !this.old ? MORE : FIRST, this.next);
       if (nodesOf(from) > 1) await loadNames();
       if (this.old) this.all = [];
       this.old = false;
@@ -64,6 +66,7 @@ export class Rows {
       this.next = next;
       this.from = from;
       this.ended = !next;
+      this.isCut = isCut;
       this.changed();
     }
   }

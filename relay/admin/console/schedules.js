@@ -54,7 +54,7 @@ class ScheduleDetail extends Detail {
       ["Cron", h("code", {}, schedule.cron)],
       ["Time zone", schedule.timezone],
       ["Nodes", where(schedule) || null],
-    ]);
+    ], page);
   }
 }
 

@@ -5,10 +5,10 @@
  * @import {List, Listed} from "./list.js"
  */
 
+import { action, confirm, onAllNodes, readOnlyNotice, send } from "./actions.js";
 import { ask, Problem } from "./api.js";
-import { confirm } from "./confirm.js";
-import { action, Detail, readOnlyNotice, Split } from "./detail.js";
-import { breakable, h, named, notify, update } from "./dom.js";
+import { Detail, Split } from "./detail.js";
+import { breakable, h, named, update } from "./dom.js";
 import { bytes, count, dateAndTime, duration, rate, several, since } from "./format.js";
 import { nodeColumn, nodeName } from "./nodes.js";
 
@@ -61,10 +61,9 @@ const KIND = {
     const page = await ask("session.list", order
       ? { search, state, transport: filters.transport, order: "waiting", limit: 1000 }
       : { search, state, transport: filters.transport, limit, after });
-    return { rows: page.sessions, next: page.next, from: page };
+    return { rows: page.sessions, next: page.next, from: page, isCut: Boolean(order) && page.sessions.length === 1000 };
   },
   find,
-  size: async () => (await ask("node.show", { node: "all" })).sessions,
   id: (each) => each.session,
   columns: [
     {
@@ -195,27 +194,23 @@ class SessionDetail extends Detail {
         "A client with a valid token can still sign in again.",
       ],
       "End session",
-      "Reason sent to the client (optional)",
+      { wanted: "Reason sent to the client (optional)", node: session.node, realm: session.realm },
     );
-    if (text === null) return;
-    await this.change(async () => {
-      const ended = await ask("session.end", { session: session.session, ...(text && { text }) });
-      notify(ended.sessions ? "The session was ended." : "The session had already ended.");
-    });
+    const reply = await send("session.end", { session: session.session, ...(text && { text }) });
+    return reply.sessions ? "The session was ended." : onAllNodes(reply, "The session is on none of the nodes that answered.");
   }
 
   async refresh() {
     const session = this.session;
     if (!session) return;
-    const answer = await confirm(
+    await confirm(
       `Ask ${session.user || "this session"} for a new token?`,
       ["The client has 60 seconds to send a new token.", "If it does not, it is disconnected."],
       "Request",
+      { node: session.node, realm: session.realm },
     );
-    if (answer === null) return;
-    await this.change(async () => {
-      await ask("session.refresh", { session: session.session, within_s: 60 });
-      notify("The client was asked for a new token.");
-    });
+    const reply = await send("session.refresh", { session: session.session, within_s: 60 });
+    if (!reply.sessions) throw new Error("The session was not found, or cannot renew a token.");
+    return "The client was asked for a new token.";
   }
 }

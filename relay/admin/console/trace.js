@@ -5,9 +5,10 @@
  * @import {StepShown, TraceShown} from "./operations.js"
  */
 
+import { copyButton } from "./actions.js";
 import { follow, may } from "./api.js";
 import { toBytes, toWritten, withReadableBody } from "./body.js";
-import { h, named, notify, put, replaceAddress } from "./dom.js";
+import { h, named, put, share, shared } from "./dom.js";
 import { nameIn } from "./editor.js";
 import { bytes, count, dateAndTime, micros, several, timeOfDay } from "./format.js";
 import { indented, stringify } from "./json.js";
@@ -50,7 +51,7 @@ export class Trace {
     this.filter = "";
     this.what = h("select", { "aria-label": "What to trace", name: "what", change: () => this.#labelName() }, h("option", { value: "" }, "Everything"), ...names.map((each) => h("option", { value: each, selected: each === chosen }, WHAT[each])));
     this.name = h("input", { name: "name", value: state.get(chosen) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name or pattern", placeholder: "Name or pattern (optional)" });
-    this.search = h("input", { type: "search", class: "search", placeholder: "Filter the results", "aria-label": "Filter the results", dir: "auto", input: () => this.draw(true) });
+    this.search = shared(state, "q", () => this.draw(true), h("input", { type: "search", class: "search", placeholder: "Filter the results", "aria-label": "Filter the results", dir: "auto" }));
     this.button = h("button", { class: "main" }, "Start");
     this.status = h("p", { class: "under", role: "status" }, "Choose what to trace. Tracing has no overhead while it is off.");
     this.failed = h("p", { class: "failed", role: "alert", hidden: true });
@@ -91,9 +92,9 @@ export class Trace {
     const name = nameIn(this.name);
     for (const each of Object.keys(WHAT)) this.state.delete(each);
     if (what) this.state.set(what, name);
-    replaceAddress(`#/trace${what ? `?${this.state}` : ""}`);
-    if (this.filter !== `${this.state}`) {
-      Object.assign(this, { filter: `${this.state}`, rows: [], seen: 0, skipped: 0, held: 0 });
+    share(this.state, {});
+    if (this.filter !== `${what} ${name}`) {
+      Object.assign(this, { filter: `${what} ${name}`, rows: [], seen: 0, skipped: 0, held: 0 });
       put(this.list);
     }
     const under = (this.under = new AbortController());
@@ -180,11 +181,20 @@ const kind = (row) => (row.queue && row.kind === "push" ? (row.steps.some((each)
 
 /** Summarize a trace by its last significant step. @param {TraceShown} row */
 function end(row) {
-  const last = [...row.steps].reverse().find((each) => !["accepted", "answered", "hook"].includes(each.step) && (each.step !== "delivered" || each.count)) ?? row.steps.at(-1);
+  const significant = [...row.steps].reverse().find((each) => !["accepted", "answered", "hook"].includes(each.step) && (each.step !== "delivered" || each.count));
+  const unreceived = row.steps.some((each) => each.step === "delivered") && !row.steps.some((each) => each.step === "delivered" && each.count);
+  const last = significant ?? row.steps.at(-1);
   const offset = row.steps.find((each) => each.step === "answered")?.count;
-  if (offset && (row.queue || last?.step === "answered")) return `${row.queue ? "queued" : "stored"} at offset ${count(offset)}`;
-  const text = last?.step === "delivered" && last.count ? deliveries(row) : last ? STEPS[last.step](last) : "";
-  return `${text}${row.outcome === "waiting" ? " · no reply yet" : ""}`;
+  let text = last ? STEPS[last.step](last) : "";
+  if (offset && (row.queue || last?.step === "answered")) text = `${row.queue ? "queued" : "stored"} at offset ${count(offset)}`;
+  else if (last?.step === "delivered" && last.count) text = deliveries(row);
+  else if (unreceived && !significant) text = "";
+  const remarks = [
+    unreceived && row.outcome !== "refused" && !row.queue && "no receivers",
+    row.outcome === "waiting" && "no reply yet",
+    row.missing?.length && `nothing known of node ${row.missing.map(nodeName).join(", ")}`,
+  ];
+  return [text, ...remarks].filter(Boolean).join(" · ");
 }
 
 /** Add up the deliveries of all nodes, and say which nodes they were on. @param {TraceShown} row */
@@ -197,10 +207,10 @@ function deliveries(row) {
   return nodes[0] ? `${text} on node ${nodeName(nodes[0])}` : text;
 }
 
-/** Return false if the node has omitted the body or masked a credential in it, so that a copy would differ. @param {TraceShown} row */
+/** Return false if the node has omitted the body or masked a credential in it or in the metadata, so that a copy would differ. @param {TraceShown} row */
 function hasWholeBody(row) {
   const body = toBytes(row);
-  return body.length === (row.size ?? 0) && !new TextDecoder().decode(body).includes(MASK);
+  return body.length === (row.size ?? 0) && !`${new TextDecoder().decode(body)} ${stringify(row.metadata)}`.includes(MASK);
 }
 
 /** Render the steps as a table with a timeline. @param {TraceShown} row */
@@ -220,13 +230,14 @@ function way(row) {
   });
   /** @type {Record<string, string>} */
   const again = row.kind === "push" ? { what: "push", name: row.name, user: row.to_user, session: row.to_session, queue: row.queue } : { what: row.kind, name: row.name };
+  Object.assign(again, { retained: row.retained && "1", metadata: row.metadata && stringify(row.metadata) });
   const query = new URLSearchParams([...Object.entries(again).filter(([, value]) => value), ...Object.entries(toWritten(row))]);
   return [
     h("table", {}, h("tbody", {}, ...steps)), row.size && !toBytes(row).length ? h("p", { class: "about" }, "The body is not shown, because it is large or may hold a secret.") : whole(row),
     row.reply && h("p", {}, h("small", {}, "Reply")), row.reply && (row.reply.size && !toBytes(row.reply).length ? h("p", { class: "about" }, "The reply is not shown, because it is large or compressed, or you may only read.") : whole(row.reply)),
     row.trace_id && h("p", {}, h("small", {}, "OpenTelemetry trace ID: "), h("code", {}, row.trace_id)),
     h("p", { class: "actions" },
-      h("button", { type: "button", click: () => navigator.clipboard.writeText(indented(stringify(withReadableBody(row)))).then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy as JSON"),
+      copyButton("Copy as JSON", () => indented(stringify(withReadableBody(row)))),
       ["publish", "push", "call"].includes(row.kind) && may("publish") && hasWholeBody(row) && h("a", { class: "button", href: `#/try?${query}` }, "Send again"),
       row.session && h("a", { class: "button", href: `#/sessions/${encodeURIComponent(row.session)}` }, "Session"), h("small", {}, bytes(row.size ?? 0))),
   ];

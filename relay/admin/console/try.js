@@ -3,11 +3,14 @@
 /** @import {Page} from "./main.js" */
 /** @import {Procedure, Schema} from "./signature.js" */
 
-import { ask, may } from "./api.js";
+import { action, copyButton, onAllNodes, send, submitting } from "./actions.js";
+import { ask, inRealm, may, realm } from "./api.js";
 import { sampleRequest } from "./body.js";
-import { h, put, notify } from "./dom.js";
+import { h, notify, put, share, update } from "./dom.js";
 import { BodyEditor, nameIn } from "./editor.js";
-import { micros } from "./format.js";
+import { micros, several } from "./format.js";
+import { isJson } from "./json.js";
+import { explainKey, LANGUAGES, writeSample } from "./samples.js";
 import { Signature } from "./signature.js";
 import { Subscription } from "./subscription.js";
 import { whole } from "./value.js";
@@ -22,32 +25,6 @@ const TARGETS = { user: "User", session: "Session", queue: "Queue" };
 
 /** @typedef {keyof typeof KINDS} Kind */
 
-/** Quote text for a POSIX shell. @param {string} text */
-const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
-
-const FOLLOW = "channel.follow";
-
-/** @type {Record<string, (url: string, kind: string, body: string) => string>} */
-const LANGUAGES = {
-  curl: (url, kind, body) => `curl ${kind === FOLLOW ? "-N " : ""}-H "Authorization: Bearer $RELAY_API_KEY" \\\n     -H "Content-Type: application/json" \\\n     -d ${shell(body)} \\\n     ${url}${kind}`,
-  Python: (url, kind, body) => `import os
-from urllib.request import Request, urlopen
-
-request = Request(
-    ${JSON.stringify(url + kind)},
-    data=${JSON.stringify(body)}.encode(),
-    headers={"Authorization": f"Bearer {os.environ['RELAY_API_KEY']}", "Content-Type": "application/json"},
-)
-with urlopen(request) as answer:
-    ${kind === FOLLOW ? 'for line in answer:\n        print(line.decode(), end="")' : "print(answer.read().decode())"}`,
-  JavaScript: (url, kind, body) => `const answer = await fetch(${JSON.stringify(url + kind)}, {
-  method: "POST",
-  headers: { Authorization: \`Bearer \${process.env.RELAY_API_KEY}\`, "Content-Type": "application/json" },
-  body: ${JSON.stringify(body)},
-});
-${kind === FOLLOW ? "for await (const chunk of answer.body) process.stdout.write(chunk);" : "console.log(answer.status, await answer.text());"}`,
-};
-
 /** @implements {Page} */
 export class Try {
   title = "Try";
@@ -57,9 +34,9 @@ export class Try {
     this.state = state;
     const wanted = state.get("what") ?? "";
     /** @type {Kind} */
-    this.kind = wanted in KINDS ? /** @type {Kind} */ (wanted) : "publish";
-    this.language = "curl";
-    const changed = () => this.#written();
+    this.kind = Object.hasOwn(KINDS, wanted) ? /** @type {Kind} */ (wanted) : "publish";
+    this.language = Object.keys(LANGUAGES).find((each) => each === state.get("language")) ?? "curl";
+    const changed = () => this.#changed();
     this.name = h("input", { id: "try-name", value: state.get("name") ?? state.get("channel") ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", required: true, input: changed });
     this.nameLabel = h("label", { for: "try-name" });
     /** The plugins' procedures, once the first call form has asked for them. @type {Map<string, Procedure> | undefined} */
@@ -75,7 +52,12 @@ export class Try {
     this.targets = h("div", { class: "pair" }, this.target, this.to);
     const written = { format: state.get("format") ?? "auto", value: state.get("value") ?? '{"text": "hi"}', codec: state.get("codec") ?? undefined };
     this.editor = new BodyEditor("try-value", written, changed);
-    this.send = h("button", { class: "main" });
+    this.retained = h("input", { type: "checkbox", id: "try-retained", checked: state.has("retained"), change: changed });
+    this.retainedLabel = h("label", { class: "tick" }, this.retained, "Keep it as the last value");
+    this.metadata = h("input", { id: "try-metadata", value: state.get("metadata"), placeholder: '{"tenant": "north"}', autocomplete: "off", spellcheck: "false", input: changed });
+    this.metadataLabel = h("label", { for: "try-metadata" }, "Metadata ", h("small", {}, "optional"));
+    this.buttons = h("div", { class: "actions" });
+    this.keyNote = h("small", { class: "about" });
     this.message = h("label", { for: "try-value" }, "Message");
     this.readOnly = h("p", { class: "about" }, "Your API key is read-only. Sending requires one with the role publish or operate.");
     this.subscription = new Subscription();
@@ -83,14 +65,11 @@ export class Try {
     this.code = h("pre", { class: "value code", tabindex: 0 });
     this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, "Try"), h("p", { class: "under" }, "Send or receive messages through the HTTP API."))),
       h("div", { class: "cards low" },
-        h("form", { class: "card form", submit: (/** @type {Event} */ event) => {
-          event.preventDefault();
-          void this.go();
-        } }, this.#kinds(), this.nameLabel, this.picker, this.name, this.summary, this.targets, this.message, this.editor.element,
-        h("div", { class: "actions" }, this.send), this.readOnly, this.answer),
+        h("form", { class: "card form", submit: submitting(() => this.go()) },
+          this.#kinds(), this.nameLabel, this.picker, this.name, this.summary, this.targets, this.message, this.editor.element,
+          this.metadataLabel, this.metadata, this.retainedLabel, this.buttons, this.readOnly, this.answer),
         h("section", { class: "card form" }, h("h2", {}, "The same request in code"), this.#languages(), this.code,
-          h("div", { class: "actions" }, h("button", { type: "button", click: () => navigator.clipboard.writeText(this.code.textContent ?? "").then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy"),
-            h("small", { class: "about" }, "Set RELAY_API_KEY to a key from ", h("code", {}, "relay key api NAME"))))),
+          h("div", { class: "actions" }, copyButton("Copy", () => this.code.textContent ?? ""), this.keyNote))),
       this.signature.element, this.subscription.element);
     this.#written();
   }
@@ -103,7 +82,7 @@ export class Try {
     return h("fieldset", { class: "choice" }, h("legend", { class: "unseen" }, "Operation"), ...Object.entries(KINDS).map(([kind, { title, about }]) =>
       h("label", { title: about }, h("input", { type: "radio", name: "kind", checked: kind === this.kind, change: () => {
         this.kind = /** @type {Kind} */ (kind);
-        this.#written();
+        this.#changed();
       } }), h("span", {}, title))));
   }
 
@@ -111,7 +90,7 @@ export class Try {
     return h("fieldset", { class: "choice" }, h("legend", { class: "unseen" }, "Language"), ...Object.keys(LANGUAGES).map((language) =>
       h("label", {}, h("input", { type: "radio", name: "language", checked: language === this.language, change: () => {
         this.language = language;
-        this.#written();
+        this.#changed();
       } }), h("span", {}, language))));
   }
 
@@ -126,7 +105,7 @@ export class Try {
     } catch (error) {
       /** A key that is limited to a realm may not see the application. @type {any} */
       const { status, message } = error;
-      if (status !== 403) notify(message, true);
+      if (status !== 403) notify(message, "refused");
     }
     const names = [...this.procedures.keys()];
     put(this.picker, h("option", { value: "" }, "Choose a procedure"), ...names.map((name) => h("option", { value: name }, name)));
@@ -141,7 +120,7 @@ export class Try {
     if (!procedure) return;
     this.name.value = name;
     this.editor.fill(JSON.stringify(procedure.requestBody?.content["application/json"]?.example, null, 2) ?? "");
-    this.#written();
+    this.#changed();
   }
 
   /** Show the list of procedures, and the description of the one that the form names. */
@@ -162,9 +141,27 @@ export class Try {
     const name = nameIn(this.name);
     if (this.kind === "subscribe") return { channel: name };
     const to = nameIn(this.to);
-    const value = this.editor.content();
-    if (this.kind === "publish") return { channel: name, ...value };
+    const value = { ...this.editor.content(), metadata: this.#metadata() };
+    if (this.kind === "publish") return { channel: name, ...value, retained: this.retained.checked || undefined };
     return { name, ...(this.kind === "push" && to && { [this.target.value]: to }), ...value };
+  }
+
+  #metadata() {
+    const text = this.metadata.value.trim();
+    if (text && !isJson(text)) throw new Error('Write the metadata as JSON, as in {"tenant": "north"}.');
+    return text ? JSON.parse(text) : undefined;
+  }
+
+  /** Put the form into the URL, which both keeps and shares it. */
+  #changed() {
+    this.#written();
+    const { area, untouched, initial, format } = this.editor;
+    if (area.value !== untouched || this.state.has("value")) this.state.set("value", area.value === untouched ? initial.value : area.value);
+    share(this.state, {
+      what: this.kind, name: this.name.value, channel: "", user: "", session: "", queue: "", [this.target.value]: this.to.value,
+      format: format.value === "auto" ? "" : format.value, metadata: this.metadata.value, retained: this.retained.checked ? "1" : "",
+      language: this.language === "curl" ? "" : this.language,
+    });
   }
 
   /** Update the labels and the code sample after the form changes. */
@@ -173,29 +170,30 @@ export class Try {
     this.#showProcedures();
     this.targets.hidden = this.kind !== "push";
     const subscribes = this.kind === "subscribe";
-    for (const element of [this.message, this.editor.element, this.answer]) element.hidden = subscribes;
+    for (const element of [this.message, this.editor.element, this.metadataLabel, this.metadata, this.answer]) element.hidden = subscribes;
+    this.retainedLabel.hidden = this.kind !== "publish";
     this.readOnly.hidden = subscribes || may("publish");
-    this.send.disabled = !this.readOnly.hidden;
-    this.send.textContent = subscribes ? "Subscribe" : "Send";
-    const url = new URL("./api/v1/", location.href.replace(/#.*/, "")).href;
+    const needs = subscribes ? "read" : "publish";
+    update(this.buttons, action(subscribes ? "Subscribe" : "Send", null, { needs }));
+    put(this.keyNote, ...explainKey(needs, realm()));
     try {
-      this.code.textContent = LANGUAGES[this.language](url, subscribes ? FOLLOW : this.kind, sampleRequest(this.#request()));
+      this.code.textContent = writeSample(this.language, subscribes ? "channel.follow" : this.kind, sampleRequest(inRealm(/** @type {import("./body.js").Content} */ (this.#request()))));
     } catch (error) {
       this.code.textContent = /** @type {Error} */ (error).message;
     }
   }
 
   async go() {
-    if (this.kind === "subscribe") return this.subscription.start(nameIn(this.name));
+    const { kind } = this;
+    if (kind === "subscribe") return void this.subscription.start(nameIn(this.name));
     const began = performance.now();
-    this.send.disabled = true;
-    try {
-      const reply = await ask(this.kind, /** @type {any} */ (this.#request()));
-      const took = micros((performance.now() - began) * 1000);
-      put(this.answer, h("h2", {}, "Response"), this.kind === "call" ? whole(/** @type {import("./value.js").Content} */ (reply)) : whole({ body: reply }), h("p", { class: "about" }, `Round trip: ${took}`));
-    } catch (error) {
-      put(this.answer, h("p", { class: "failed" }, /** @type {Error} */ (error).message));
-    }
-    this.send.disabled = false;
+    put(this.answer);
+    /** @type {any} */
+    const reply = await send(kind, /** @type {any} */ (this.#request()));
+    const took = micros((performance.now() - began) * 1000);
+    put(this.answer, h("h2", {}, "Response"), whole(kind === "call" ? reply : { body: reply }), h("p", { class: "about" }, `Round trip: ${took}`));
+    if (kind === "call") return "The call has returned.";
+    if (reply.repeated) return "The earlier attempt had sent it.";
+    return onAllNodes(reply, kind === "push" && reply.offset ? `Stored at offset ${reply.offset}.` : `Sent to ${several(reply.reached ?? 0, "session")}.`);
   }
 }

@@ -5,12 +5,12 @@
  * @import {List, Listed} from "./list.js"
  */
 
+import { action, confirm, onAllNodes, readOnlyNotice, send } from "./actions.js";
 import { ask } from "./api.js";
-import { confirm } from "./confirm.js";
-import { action, Detail, readOnlyNotice, Split } from "./detail.js";
-import { h, named, notify } from "./dom.js";
+import { Detail, Split } from "./detail.js";
+import { h, named } from "./dom.js";
 import { count, dateAndTime, several, since } from "./format.js";
-import { nodeColumn, nodeName, total } from "./nodes.js";
+import { nodeColumn } from "./nodes.js";
 import { links } from "./sessions.js";
 
 const SESSIONS_MAX = 50;
@@ -23,7 +23,6 @@ const KIND = {
     return { rows: page.users, next: page.next, from: page };
   },
   other: (term) => `See when “${term}” was last online`,
-  size: async () => total(await ask("node.show", { node: "all" }), "users"),
   id: (each) => each.user,
   columns: [
     {
@@ -66,7 +65,7 @@ class UserDetail extends Detail {
       ["Last seen", seen.online ? "now" : seen.last_seen_at_ms ? dateAndTime(seen.last_seen_at_ms) : "unknown"],
       ["Sessions", count(seen.sessions)],
       ["Inbox", seen.inbox || seen.inbox_dead ? `${several(seen.inbox, "message")}${seen.inbox_dead ? `, ${several(seen.inbox_dead, "dead letter")}` : ""}` : "empty"],
-    ]);
+    ], seen);
     this.part(this.sessions, (page.sessions.length
       ? [h("h3", {}, "Sessions"), links(page.sessions, (each) => `#/sessions/${encodeURIComponent(each)}`)] : []));
     this.#members(seen);
@@ -78,36 +77,36 @@ class UserDetail extends Detail {
       h("h3", {}, "Server-side subscriptions"),
       h("ul", { class: "others" }, ...seen.memberships.map((each) => h("li", { "data-id": each.channel },
         h("a", { href: `#/channels/${encodeURIComponent(each.channel)}` }, named(each.channel)),
-        action("Remove", () => this.change(async () => {
-          await ask("channel.unsubscribe", { channel: each.channel, user: this.id });
-          notify(`${this.id} was unsubscribed from ${each.channel}.`);
-        }))))),
+        action("Remove", () => this.#unsubscribe(each.channel))))),
     ] : []));
+  }
+
+  /** @param {string} channel */
+  async #unsubscribe(channel) {
+    const { changed } = await send("channel.unsubscribe", { channel, user: this.id });
+    return changed ? `${this.id} was unsubscribed from ${channel}.` : `${this.id} was no longer subscribed to ${channel}.`;
+  }
+
+  async #countSessions() {
+    return several((await ask("user.show", { user: this.id })).sessions, "session");
   }
 
   async disconnect() {
     const text = await confirm(`End all sessions of ${this.id}?`, [
-      "All of this user's sessions end permanently, on all devices. Their clients are notified and do not reconnect automatically.",
+      `${await this.#countSessions()} will end permanently, on all devices. The clients are notified and do not reconnect automatically.`,
       "A client with a valid token can still sign in again. Revoke the user's tokens to prevent that.",
-    ], "End sessions", "Reason sent to the clients (optional)");
-    if (text === null) return;
-    await this.change(async () => {
-      const ended = await ask("session.end", { user: this.id, ...(text && { text }) });
-      notify(ended.sessions ? `${several(ended.sessions, "session")} of ${this.id} ended.` : `${this.id} had no session.`);
-    });
+    ], "End sessions", { wanted: "Reason sent to the clients (optional)" });
+    const reply = await send("session.end", { user: this.id, ...(text && { text }) });
+    return onAllNodes(reply, `${several(reply.sessions, "session")} of ${this.id} ended.`);
   }
 
   async revoke() {
-    const sure = await confirm(`Revoke the tokens of ${this.id}?`, [
+    await confirm(`Revoke the tokens of ${this.id}?`, [
       "All tokens issued to this user so far stop working.",
-      "Sessions that signed in with them are closed.", "Tokens issued later are not affected.",
+      `The user has ${await this.#countSessions()}. Those that signed in with such a token are closed.`, "Tokens issued later are not affected.",
     ], "Revoke");
-    if (sure === null) return;
-    await this.change(async () => {
-      const ended = await ask("token.revoke", { user: this.id });
-      const warning = ended.missing.map(({ node, why }) => ` Node ${nodeName(node)} may not know yet: ${why}.`).join("");
-      const scope = ended.realm === "*" ? "in all realms" : `in realm ${ended.realm}`;
-      notify(`The tokens of ${this.id} are revoked${ended.realm ? ` ${scope}` : ""}; ${several(ended.sessions, "session")} ended.${warning}`);
-    });
+    const reply = await send("token.revoke", { user: this.id });
+    const scope = reply.realm === "*" ? "in all realms" : `in realm ${reply.realm}`;
+    return onAllNodes(reply, `The tokens of ${this.id} are revoked ${scope}; ${several(reply.sessions, "session")} ended.`);
   }
 }

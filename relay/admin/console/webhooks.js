@@ -5,9 +5,10 @@
  * @import {List, Listed} from "./list.js"
  */
 
+import { action, onAllNodes, readOnlyNotice, send } from "./actions.js";
 import { ask } from "./api.js";
-import { action, Detail, readOnlyNotice, Split } from "./detail.js";
-import { h, named, notify } from "./dom.js";
+import { Detail, Split } from "./detail.js";
+import { h, named } from "./dom.js";
 import { count, dateAndTime, duration, several } from "./format.js";
 
 /** @param {WebhookShown} each */
@@ -40,25 +41,26 @@ class WebhookDetail extends Detail {
   /** @param {string} id @param {List<WebhookShown>} list */
   constructor(id, list) {
     super(id, list);
-    this.actions.append(action("Send now", () => void this.change(async () => {
-      const { waiting } = await ask("webhook.retry", { webhook: id });
-      notify(waiting ? `Sending ${several(waiting, "event")}.` : "No events are waiting.");
-    })));
+    this.actions.append(action("Send now", async () => {
+      const reply = await send("webhook.retry", { webhook: id });
+      return onAllNodes(reply, reply.waiting ? `Sending ${several(reply.waiting, "event")}.` : "No events are waiting.");
+    }));
     const note = readOnlyNotice();
     if (note) this.actions.after(note);
   }
 
   async load() {
-    const found = (await ask("webhook.list", {})).webhooks.find((each) => each.webhook === this.id);
+    const page = await ask("webhook.list", {});
+    const found = page.webhooks.find((each) => each.webhook === this.id);
     if (this.closed) return;
     if (!found) throw new Error("There is no such webhook in the configuration.");
     const left = found.next_at_ms - Date.now();
     this.show([
       ["State", h("span", {}, state(found), found.state === "up" ? "up" : `down; retrying ${left > 0 ? `in ${duration(left + 999)}` : "now"}`)],
       ["URL", h("bdi", {}, found.url)], ["Waiting", count(found.waiting)], ["Delivered", count(found.delivered)],
-      ["Last delivery", found.taken_at_ms ? dateAndTime(found.taken_at_ms) : "never"], ["Failed requests", count(found.failures)],
+      ["Last delivery", found.taken_at_ms ? dateAndTime(found.taken_at_ms) : "none since the node started"], ["Failed requests", count(found.failures)],
       ["Last failure", found.error ? h("span", { class: "bad" }, found.error, h("small", {}, dateAndTime(found.error_at_ms))) : "none"],
       ["Dropped", count(found.dropped)], ["Events", found.events.join(", ")], ["Channels", h("bdi", {}, found.channels.join(", "))], ["Realm", h("bdi", {}, found.realm)],
-    ]);
+    ], page);
   }
 }

@@ -163,6 +163,9 @@ WEEKLY_PARTS = frozenset(
         "test_faults.SampleTests.test_flood_of_a_clusters_small_volumes_stops_nobody_else_and_can_be_purged",
         "test_nat_matrix.SpecialNetworkTests",
         # Further variants of a sweep:
+        "test_console_sweeps.NodeTests",
+        "test_console_sweeps.RedisTests",
+        "test_console_sweeps.WorkerTests",
         "test_entry_points.PlainFunctionTests",
         "test_entry_points.TwistedCoroutineTests",
         "test_entry_points.WrappedTaskTests",

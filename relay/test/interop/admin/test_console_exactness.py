@@ -227,7 +227,7 @@ class ChromiumExactnessTests(ExactnessCase):
     def test_invalid_json_is_not_sent_as_text(self):
         self.open("try?what=push&name=refund&queue=refunds", "#try-value")
         self.tab.driver.execute_script(FILL, "try-value", "json", '{"order": 17')
-        self.tab.wait(lambda: "not valid JSON" in "".join(self.tab.texts(".answer .failed")))
+        self.tab.wait(lambda: "not valid JSON" in "".join(self.tab.texts(".form .failed")))
         self.assertEqual(self.stored("queue.jobs", {"queue": "refunds"}, "jobs"), [])
 
     def test_reply_is_read_and_written_without_rounding(self):

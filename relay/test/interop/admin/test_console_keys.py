@@ -114,7 +114,7 @@ class KeysPageTests(SynchronousTestCase):
         operate(self.node, "kv.save", theirs)
         self.wait_for_text(".detail", "Somebody else has saved")
         self.click(".detail button", "Save")
-        self.wait_for_text(".detail [role=alert]", "is not at revision")
+        self.wait_for_text(".document .failed", "is not at revision")
         self.assertEqual(self.stored_prices()["text"], "theirs: 1")
         self.assertIn("mine: 1", self.tab.one("#document-text").get_property("value"))
 

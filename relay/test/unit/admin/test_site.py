@@ -10,13 +10,13 @@ from prometheus_client.parser import text_string_to_metric_families as plain_tex
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.metrics import MetricsEndpoint
-from relay.admin.site import BROWSER_CLIENT, CONSOLE_PAGES, DEMO, STATIC, build_site
+from relay.admin.site import BROWSER_CLIENT, CONSOLE_PAGES, DEMO, STATIC, build_site, shrink_script
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import HttpConversation, ParsedResponse
 
 CLIENT_BYTES_MAX = 29_500
 ALL_PAGES = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
-CONSOLE_BYTES_MAX = 100_000
+CONSOLE_BYTES_MAX = 110_000
 
 
 class SiteTests(SynchronousTestCase):
@@ -69,8 +69,9 @@ class SiteTests(SynchronousTestCase):
         size = sum(len(self.get(f"/{path}", Accept_Encoding="gzip").body) for path in paths)
         self.assertLess(size, CONSOLE_BYTES_MAX)
 
-    def test_consoles_sample_in_python_keeps_its_indentation(self):
-        self.assertIn(b"as answer:\n    ", self.get("/console/try.js").body)
+    def test_text_that_spans_lines_keeps_its_indentation(self):
+        script = b"const sample = `with answer:\n    print(answer)`;"
+        self.assertEqual(shrink_script(script), script)
 
     def test_browser_module_uses_listeners_websocket_path(self):
         """The path is relative, so that it works under a proxy's prefix."""
