@@ -139,7 +139,7 @@ class ChannelDetail extends Detail {
 
   /** @param {HistoryPage} page */
   async #purge(page) {
-    const happens = [`${several(storedIn(page), "stored publication")} will be deleted permanently.`, "Clients that reconnect are notified that they may have missed messages."];
+    const happens = [`${several(storedIn(page), "stored publication")} will be deleted permanently, and so will the channel's last value.`, "Clients that reconnect are notified that they may have missed messages."];
     await confirm(`Clear the history of ${this.id}?`, happens, "Clear");
     await send("channel.purge", { channel: this.id });
     return "History cleared.";

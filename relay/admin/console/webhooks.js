@@ -56,7 +56,7 @@ class WebhookDetail extends Detail {
     if (!found) throw new Error("There is no such webhook in the configuration.");
     const left = found.next_at_ms - Date.now();
     this.show([
-      ["State", h("span", {}, state(found), found.state === "up" ? "up" : `down; retrying ${left > 0 ? `in ${duration(left + 999)}` : "now"}`)],
+      ["State", h("span", {}, state(found), found.state === "up" ? "up" : `down; retrying${left > 0 ? ` in ${duration(left + 999)}` : ""}`)],
       ["URL", h("bdi", {}, found.url)], ["Waiting", count(found.waiting)], ["Delivered", count(found.delivered)],
       ["Last delivery", found.taken_at_ms ? dateAndTime(found.taken_at_ms) : "none since the node started"], ["Failed requests", count(found.failures)],
       ["Last failure", found.error ? h("span", { class: "bad" }, found.error, h("small", {}, dateAndTime(found.error_at_ms))) : "none"],

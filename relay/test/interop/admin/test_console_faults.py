@@ -229,6 +229,12 @@ class PageTests(FaultCase):
         self.poll()
         self.wait_for(".said .warn", "are not shown")
 
+    def test_clearing_a_history_says_that_the_last_value_goes_too(self):
+        self.start("channels/orders.1")
+        self.publish(1)
+        self.click("[data-id^='Clear history']")
+        self.wait_for("dialog", "last value")
+
     def test_views_are_in_the_url(self):
         self.start("constructor")
         self.assertEqual(self.tab.texts("h1"), ["Overview"])
