@@ -12,6 +12,7 @@ bodies, filters, events     body codecs; compression and checksums; the applicat
 map_keys                    limits map keys whose hashes a sender can choose
 lenient_json                repairs the invalid JSON that common serializers write
 size_limits                 the names of the limits on a message's size, for errors
+json_depth                  the nesting depth of JSON text
 pinned_errors               the errors that clients recognize by their text
 error_cases                 the errors that a dialect tells apart from others with their code
 loss_reasons                why a node drops a message that it has accepted

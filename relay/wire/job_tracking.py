@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, NamedTuple, SupportsFloat
 import msgspec
 
 from relay.errors import BadBody, LimitExceeded
-from relay.wire.bodies import check_nesting
+from relay.wire.json_depth import is_deeper_than
 from relay.wire.names import check_name
 
 HANDLE_REQUESTS: Final = "$job"
@@ -174,12 +174,8 @@ def create_key(queue: str, idempotency_key: str | None, secret: str, random_byte
 
 def check_progress_depth(progress: bytes) -> None:
     """Raise ``LimitExceeded`` if the JSON text ``progress`` is nested too deeply for a node to list its job."""
-    if progress.count(b"[") + progress.count(b"{") <= PROGRESS_DEPTH_MAX:
-        return
-    try:
-        check_nesting(msgspec.json.decode(progress), PROGRESS_DEPTH_MAX)
-    except msgspec.DecodeError, RecursionError:
-        raise LimitExceeded(f"the progress is nested more than {PROGRESS_DEPTH_MAX} levels deep; flatten it") from None
+    if is_deeper_than(progress, PROGRESS_DEPTH_MAX):
+        raise LimitExceeded(f"the progress is nested more than {PROGRESS_DEPTH_MAX} levels deep; flatten it")
 
 
 def key_digest(key: str) -> str:

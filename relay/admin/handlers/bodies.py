@@ -7,7 +7,8 @@ from typing import Any
 import msgspec
 
 from relay.wire import kinds
-from relay.wire.bodies import check_nesting
+from relay.wire.bodies import DEPTH_MAX
+from relay.wire.json_depth import is_deeper_than
 
 
 def describe_body(body: bytes, codec: int, verbatim: bool = False) -> dict[str, Any]:
@@ -16,12 +17,12 @@ def describe_body(body: bytes, codec: int, verbatim: bool = False) -> dict[str, 
     With ``verbatim``, JSON stays bytes too, because decoding it loses duplicate keys and the digits of long decimals.
     """
     try:
-        if codec == kinds.JSON and not verbatim:
-            return {"body": check_nesting(msgspec.json.decode(body))}
+        if codec == kinds.JSON and not verbatim and not is_deeper_than(body, DEPTH_MAX):
+            return {"body": msgspec.json.decode(body)}
         if codec == kinds.TEXT:
             return {"text": body.decode()}
     except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
-        pass  # The body does not match its codec or is nested too deeply, so return the bytes.
+        pass  # The body does not match its codec, so return the bytes.
     if codec == kinds.RAW and not body:
         return {}
     return {"data": body, "codec": kinds.CODECS.get(codec, str(codec))}

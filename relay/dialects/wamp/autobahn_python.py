@@ -12,7 +12,6 @@ import base64
 import json
 import re
 from collections.abc import Mapping
-from itertools import accumulate
 from typing import Final
 
 import cbor2
@@ -20,6 +19,7 @@ import msgspec
 
 from relay.dialects.wamp import payload, serializers
 from relay.dialects.wamp.passthru import BARE
+from relay.wire.json_depth import is_deeper_than
 from relay.wire.message import Message
 
 JSON_DEPTH_MAX: Final = 450
@@ -28,8 +28,6 @@ JSON_DEPTH_MAX: Final = 450
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
 _TOO_MANY_DIGITS: Final = b"0" * 4301
-_DEPTH_CHANGES: Final = dict.fromkeys(b"[{", 1) | dict.fromkeys(b"]}", -1)
-_ALL_BUT_BRACKETS: Final = bytes(byte for byte in range(256) if byte not in _DEPTH_CHANGES)
 _MSGPACK_MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
 _CUSTOM: Final = r"x_([a-z][\da-z_]+)?"
 _PASSTHRU_VALUES: Final = {
@@ -101,9 +99,7 @@ def _check_json(text: bytes) -> None:
     if len(text) <= JSON_DEPTH_MAX:
         return
 
-    if text.count(b"[") + text.count(b"{") > JSON_DEPTH_MAX:
-        brackets = _STRING.sub(b"", text).translate(None, _ALL_BUT_BRACKETS)
-        if max(accumulate(map(_DEPTH_CHANGES.__getitem__, brackets))) > JSON_DEPTH_MAX:
-            raise ValueError(f"it has more than {JSON_DEPTH_MAX} levels")
+    if is_deeper_than(text, JSON_DEPTH_MAX):
+        raise ValueError(f"it has more than {JSON_DEPTH_MAX} levels")
     if _TOO_MANY_DIGITS in text.translate(_DIGITS_AS_ZEROS):
         json.loads(text)  # Python refuses so many digits only in an integer.

@@ -27,7 +27,8 @@ from relay.store.sqlite.recent_pages import RecentPages
 from relay.store.sqlite.schema import PURGE_COUNTER
 
 _CHANNEL: Final = (
-    "SELECT c.realm, c.channel, c.epoch, c.last, c.retained_bytes FROM realms r JOIN channel_names n ON n.realm = r.id"
+    "SELECT c.realm, c.channel, c.epoch, c.last, c.retained_bytes, ifnull(CAST(c.bytes / c.kept AS INTEGER), 0)"
+    " FROM realms r JOIN channel_names n ON n.realm = r.id"
     " JOIN channels c ON c.realm = n.realm AND c.channel = n.channel WHERE r.name = ? AND n.name = ?"
 )
 _LIVE: Final = "realm = ?1 AND channel = ?2 AND (expires_ms = 0 OR expires_ms > ?3)"
@@ -52,7 +53,9 @@ _PAGE: Final = (
 _PAGE_FORWARDS: Final = _PAGE.format(order="ASC")
 _PAGE_BACKWARDS: Final = _PAGE.format(order="DESC")
 _QUEUE: Final = (
-    "SELECT q.realm, q.queue, q.generation, q.dead_generation FROM realms r JOIN queue_names n ON n.realm = r.id"
+    "SELECT q.realm, q.queue, q.generation, q.dead_generation,"
+    " ifnull(CAST((q.waiting_bytes + q.dead_bytes) / (q.waiting + q.dead) AS INTEGER), 0)"
+    " FROM realms r JOIN queue_names n ON n.realm = r.id"
     " JOIN queues q ON q.realm = n.realm AND q.queue = n.queue WHERE r.name = ? AND n.name = ?"
 )
 _ITEMS: Final = (
@@ -94,6 +97,8 @@ NAMES_MAX: Final = 1000
 """The maximum number of channel names that one query returns, so that other reads do not have to wait long."""
 _SEEN: Final = "SELECT u.seen_ms FROM realms r JOIN users u ON u.realm = r.id WHERE r.name = ? AND u.user = ?"
 _PURGE_COUNT: Final = "SELECT ifnull(sum(value), 0) FROM counters WHERE name IN (?, ?)"
+ESTIMATE_MARGIN: Final = 2
+"""How many times more rows are measured than would fill a page if all had the mean size."""
 _OFFSET_MAX: Final = (1 << 63) - 1
 
 
@@ -117,7 +122,7 @@ class SqliteReader:
             if row is None:
                 return HistoryResult(epoch="", first=1, last=0, forgotten=self._read_purge_count(query))
 
-            realm, channel, epoch, last, retained_bytes = row
+            realm, channel, epoch, last, retained_bytes, mean_size = row
             live_parameters = realm, channel, self._now_ms()
             first_row = execute(_FIRST, live_parameters).fetchone()
             first = first_row[0] if first_row is not None else last + 1
@@ -131,9 +136,11 @@ class SqliteReader:
                     after = max(after, self._first_since(realm, channel, first, last, query.since_ms) - 1)
                 before = min(query.before or _OFFSET_MAX, _OFFSET_MAX)
                 if query.backwards or query.before:
-                    publications, damaged_offset = self._read_page((*live_parameters, after, before), query)
+                    publications, damaged_offset = self._read_page((*live_parameters, after, before), query, mean_size)
                 else:
-                    publications, damaged_offset = self._read_onwards(live_parameters, query, epoch, first, after)
+                    publications, damaged_offset = self._read_onwards(
+                        live_parameters, query, epoch, first, after, mean_size
+                    )
                 if not query.backwards:
                     # Recovery reads forwards, and must not succeed across a damaged row.
                     first = max(first, damaged_offset + 1)
@@ -155,15 +162,15 @@ class SqliteReader:
         return Publication(offset, at_ms, expires_ms, frame)
 
     def _read_onwards(
-        self, live_parameters: Sequence[int], query: HistoryQuery, epoch: str, first: int, after: int
+        self, live_parameters: Sequence[int], query: HistoryQuery, epoch: str, first: int, after: int, mean_size: int
     ) -> tuple[tuple[Publication, ...], int]:
         """Like ``_read_page`` for the offsets above ``after``, but read only what has not been read recently."""
         run = self._recent_pages.pop(query, epoch, after)
-        following, damaged_offset = self._read_page((*live_parameters, run.end, _OFFSET_MAX), query)
+        following, damaged_offset = self._read_page((*live_parameters, run.end, _OFFSET_MAX), query, mean_size)
         if damaged_offset:
             # The damage may lie beyond the page that was asked for.
             if run.publications:
-                return self._read_page((*live_parameters, after, _OFFSET_MAX), query)
+                return self._read_page((*live_parameters, after, _OFFSET_MAX), query, mean_size)
             return following, damaged_offset
 
         extended_run = run.extended(following)
@@ -176,15 +183,21 @@ class SqliteReader:
         bytes_max = query.bytes_max or READ_BYTES_MAX
         return _select_page(live, max(after, first - 1), _OFFSET_MAX, query.limit, bytes_max), 0
 
-    def _read_page(self, parameters: Sequence[int], query: HistoryQuery) -> tuple[tuple[Publication, ...], int]:
+    def _read_page(
+        self, parameters: Sequence[int], query: HistoryQuery, mean_size: int
+    ) -> tuple[tuple[Publication, ...], int]:
         """Return a page of publications, and the highest offset that was skipped as damaged (or 0)."""
         _, channel, _, after, before = parameters
         sql = _PAGE_BACKWARDS if query.backwards else _PAGE_FORWARDS
         bytes_max = query.bytes_max or READ_BYTES_MAX
-        try:
-            text, frames = self._connection.execute(sql, (*parameters, query.limit, bytes_max)).fetchone()
+
+        def read_up_to(limit: int) -> tuple[Publication, ...]:
+            text, frames = self._connection.execute(sql, (*parameters, limit, bytes_max)).fetchone()
             rows = _decode_publications(channel, text, frames, query.backwards)
-            return _select_page(rows, after, before, query.limit, bytes_max), 0
+            return _select_page(rows, after, before, limit, bytes_max)
+
+        try:
+            return _read_with_estimate(read_up_to, query.limit, bytes_max, mean_size), 0
         except ChecksumMismatch as error:
             self._on_damage(error)
 
@@ -207,7 +220,7 @@ class SqliteReader:
             if row is None or limit <= 0:
                 return []
 
-            realm_number, queue_number, generation, dead_generation = row
+            realm_number, queue_number, generation, dead_generation, mean_size = row
             after = min(after, _OFFSET_MAX)
             if dead:
                 # Dead letters do not expire.
@@ -217,9 +230,12 @@ class SqliteReader:
                 sql = _WAITING
                 parameters = (realm_number, queue_number, generation, after, self._now_ms())
 
-            try:
-                text, frames = execute(sql, (*parameters, limit, READ_BYTES_MAX)).fetchone()
+            def read_up_to(count: int) -> list[QueueItem]:
+                text, frames = execute(sql, (*parameters, count, READ_BYTES_MAX)).fetchone()
                 return _decode_queue_items(queue_number, text, frames, dead=dead)
+
+            try:
+                return _read_with_estimate(read_up_to, limit, READ_BYTES_MAX, mean_size)
             except sqlite3.Error as error:
                 if not is_damaged_row(error):
                     raise
@@ -347,6 +363,21 @@ def _decode_publications(
         yield from reversed(publications) if backwards else publications
     if start != len(frames):
         raise ChecksumMismatch(f"a publication of channel {channel}")
+
+
+def _read_with_estimate[Rows: Sequence[Publication] | Sequence[QueueItem]](
+    read_up_to: Callable[[int], Rows], limit: int, bytes_max: int, mean_size: int
+) -> Rows:
+    """Return ``read_up_to(limit)``, but first try the number of rows that will probably fill ``bytes_max``.
+
+    The query measures every row up to its limit, including those that no longer fit into the page.
+    """
+    estimate = ESTIMATE_MARGIN * bytes_max // max(mean_size, 1) + 1
+    if estimate < limit:
+        rows = read_up_to(estimate)
+        if len(rows) < estimate or sum(len(row.frame) for row in rows) >= bytes_max:
+            return rows
+    return read_up_to(limit)
 
 
 def _select_page(

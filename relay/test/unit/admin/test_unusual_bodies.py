@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from relay.admin.handlers.bodies import describe_body
 from relay.cli.admin_run import format_table
 from relay.config.api import Api
 from relay.test.campaigns.fuzz_targets import subscribe_bystanders
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
+from relay.wire.bodies import DEPTH_MAX
 
 
 class UnusualBodyTests(ApiCase):
@@ -39,3 +41,8 @@ class UnusualBodyTests(ApiCase):
     def test_table_has_the_columns_of_all_rows(self):
         lines = format_table([{"offset": 1, "text": "hi"}, {"offset": 2, "device": "phone"}])
         self.assertEqual(lines, ["offset  text  device", "1       hi", "2             phone"])
+
+    def test_depth_is_limited_exactly_and_brackets_in_strings_do_not_count(self):
+        for depth, field in ((DEPTH_MAX, "body"), (DEPTH_MAX + 1, "data")):
+            body = b"[" * (depth - 1) + rb'["\\", "[[\"[["]' + b"]" * (depth - 1)
+            self.assertIn(field, describe_body(body, kinds.JSON))
