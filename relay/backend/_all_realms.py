@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from contextlib import closing
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -42,6 +42,24 @@ class _Queue(NamedTuple):
     name: str
     run_one_job: Callable[[Client], Awaitable[None]]
     free_threads: asyncio.Semaphore
+
+
+class Requester:
+    """Makes the requests of either kind of back end from the worker's loop, one at a time."""
+
+    def __init__(self, backend: Backend | AsyncBackend) -> None:
+        self._backend = backend
+        self._thread = ThreadPoolExecutor(1, "relay-worker")  # The loop's own executor belongs to the application.
+
+    async def request(self, operation: str, **fields: Any) -> dict[str, Any]:
+        """Run an operation, and return its reply."""
+        if isinstance(self._backend, AsyncBackend):
+            return await self._backend.request(operation, **fields)
+        return await asyncio.wrap_future(self._thread.submit(self._backend.request, operation, **fields))
+
+    def close(self) -> None:
+        """Let the thread end when its request has."""
+        self._thread.shutdown(wait=False)
 
 
 class AllRealms:
@@ -105,34 +123,24 @@ class AllRealms:
         task.add_done_callback(on_done)
 
     async def _poll(self, queue: _Queue) -> None:
-        # The loop's own executor has too few threads for a long request of each queue.
-        thread = ThreadPoolExecutor(1, f"relay-poll-{queue.name}")
-        try:
+        with closing(Requester(self._backend)) as api:
             while True:
                 self._close_idle_sessions()
                 try:
                     async with asyncio.timeout(POLL_S):
                         await queue.free_threads.acquire()
                 except TimeoutError:
-                    await self._ask_for_realm(thread, queue.name, busy=True)
+                    await self._ask_for_realm(api, queue.name, busy=True)
                     continue
-                realm = await self._ask_for_realm(thread, queue.name, busy=False)
+                realm = await self._ask_for_realm(api, queue.name, busy=False)
                 if realm:
                     self._spawn(self._visits, self._visit(queue, realm))
                 else:
                     queue.free_threads.release()
-        finally:
-            thread.shutdown(wait=False)
 
-    async def _ask_for_realm(self, thread: ThreadPoolExecutor, queue: str, busy: bool) -> str:
-        backend = self._backend
-        fields = {"queue": queue, "busy": busy, "wait_s": self._wait_s}
+    async def _ask_for_realm(self, api: Requester, queue: str, busy: bool) -> str:
         try:
-            if isinstance(backend, AsyncBackend):
-                reply = await backend.request("queue.next_realm", **fields)
-            else:
-                request = partial(backend.request, "queue.next_realm", **fields)
-                reply = await asyncio.get_running_loop().run_in_executor(thread, request)
+            reply = await api.request("queue.next_realm", queue=queue, busy=busy, wait_s=self._wait_s)
         except RelayError as error:
             if not error.temporary and error.outcome != "unknown":
                 raise

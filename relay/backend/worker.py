@@ -14,14 +14,14 @@ import logging
 import sys
 import weakref
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, nullcontext, suppress
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from relay.backend._all_realms import WARNING_INTERVAL_S, AllRealms
+from relay.backend._all_realms import WARNING_INTERVAL_S, AllRealms, Requester
 from relay.backend._signals import is_sigterm_taken, stopping_on_signals
 from relay.backend._threads import FreshThreads, PooledThreads
 from relay.backend.api import Backend
@@ -320,12 +320,9 @@ class Worker:
 
     async def _check_realm_of_key(self) -> None:
         """Raise ``ConfigError`` if the back end's jobs go to another realm than the one that it has signed for."""
-        backend = self._backend
-        try:  # Any request after a token makes the back end compare the two.
-            if isinstance(backend, AsyncBackend):
-                await backend.request("whoami")
-            else:
-                await asyncio.to_thread(backend.request, "whoami")
+        try:
+            with closing(Requester(self._backend)) as api:
+                await api.request("whoami")  # Any request after a token makes the back end compare the two.
         except ConfigError:
             raise
         except RelayError as error:  # A worker needs no access to the HTTP API.
