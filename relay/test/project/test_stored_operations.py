@@ -62,6 +62,9 @@ EXEMPTIONS = {
         "$keys",
         "$admin.kv.save",
     ],
+    "It consists of purges and deletions that the campaigns perform. promises/realms.py kills nodes during it.": [
+        "$admin.realm.delete",
+    ],
     "It changes only the checkpoint of a room. The faults named match-… cover those, in rounds of their own.": [
         *under("$room", "join ask leave"),
         "$admin.room.close",

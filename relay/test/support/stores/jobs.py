@@ -144,6 +144,7 @@ class Jobs(Comparison):
         """Run an operation that exists both as a frame and in the admin API, and return the number in its result."""
         if by_operator:
             result = self._operate(operation, **arguments)
+            del result["realm"]
         else:
             result = body_of(self.sessions.writer.request("queue", self._name, {"op": operation, **arguments}))
         return sum(result.values())

@@ -93,10 +93,14 @@ class RevocationHintTests(ReplyCase):
         return self.invoke("token revoke --of-user ann").stderr
 
     def test_nobody_in_the_keys_realm(self):
-        self.assertIn("for another realm", self.hint_for(sessions=0, realm="default"))
+        self.assertIn("for another realm", self.hint_for(sessions=0, realm="default", realms=[]))
 
     def test_session_in_the_keys_realm(self):
-        self.assertNotIn("for another realm", self.hint_for(sessions=1, realm="default"))
+        self.assertNotIn("for another realm", self.hint_for(sessions=1, realm="default", realms=["default"]))
+
+    def test_logout_in_all_realms_lists_those_that_had_sessions(self):
+        hint = self.hint_for(sessions=2, realm="*", realms=["acme", "globex"])
+        self.assertEqual(hint, "relay: done in all realms; the sessions were in acme, globex\n")
 
 
 class FormatTests(ReplyCase):
