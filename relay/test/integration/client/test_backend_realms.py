@@ -1,7 +1,11 @@
 """Tests one back end with several tenants, against a real node."""
 
 import asyncio
+import json
+import tempfile
 import time
+import urllib.request
+from pathlib import Path
 
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
@@ -20,7 +24,11 @@ class RealmTests(SynchronousTestCase):
     def setUp(self):
         entry = {"role": "publish", "may_log_out": True, "session_listeners": ["stream"]}
         keys = [{"name": key, "realm": realm, "hash": hash_of(key), **entry} for realm, key in KEYS.items()]
-        self.server = self.enterContext(RelayServer({"api": {"keys": keys}}))
+        for name, names in (("tenant-admin", ["**"]), ("narrow-admin", ["pdf"])):
+            keys.append({"name": name, "realm": "acme", "role": "admin", "names": names, "hash": hash_of(name)})
+        file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "relay.yaml"
+        file.write_text("{}")  # Only a node with a file can reload.
+        self.server = self.enterContext(RelayServer({"api": {"keys": keys}}, config=file))
         self.operator = self.enterContext(Backend(self.server.http_url, api_key=self.server.api_key))
 
     def backend(self, key_realm):
@@ -148,3 +156,28 @@ class RealmTests(SynchronousTestCase):
     def test_naming_a_realm_selects_no_sessions(self):
         error = self.assertRaises(errors.BadBody, self.operator.realm("acme").request, "session.end")
         self.assertIn("everybody", str(error))
+
+    def test_tenants_key_lists_and_deletes_only_its_own_realm(self):
+        for realm in ("acme", "globex"):
+            self.operator.realm(realm).enqueue("pdf", 1)
+        tenant = self.enterContext(Backend(self.server.http_url, api_key="tenant-admin"))
+        narrow = self.enterContext(Backend(self.server.http_url, api_key="narrow-admin"))
+        self.assertEqual([row["name"] for row in tenant.request("realm.list")["realms"]], ["acme"])
+
+        self.assertRaises(errors.Denied, tenant.request, "realm.delete", realm="globex", confirm="globex")
+        self.assertRaises(errors.BadBody, tenant.request, "realm.delete", confirm="globex")
+        self.assertRaises(errors.Denied, narrow.request, "realm.delete", confirm="acme")
+        self.assertEqual(self.jobs_in("acme"), [1])
+        tenant.request("realm.delete", confirm="acme")
+        self.assertEqual((self.jobs_in("acme"), self.jobs_in("globex")), ([], [1]))
+
+    def test_stream_in_a_named_realm_survives_a_reload(self):
+        url = f"{self.server.http_url}/api/v1/channel.follow?realm=acme&channel=news"
+        request = urllib.request.Request(url, headers={"Authorization": f"Bearer {self.server.api_key}"})
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as response:
+            events = (json.loads(line.removeprefix(b"data:")) for line in response if line.startswith(b"data:"))
+            self.assertTrue(next(events)["subscribed"])
+            self.operator.request("node.reload")
+            for realm in ("default", "acme"):
+                self.operator.realm(realm).publish("news", realm)
+            self.assertEqual(next(events).get("text"), "acme")
