@@ -674,9 +674,8 @@ def source_of(caller: Caller) -> str:
     """
     # Stored by relay 1.0: a session's identifier has no ``enqueue``, which a key has for the same names as ``push``.
     permit = msgspec.structs.replace(caller.name_permissions.permit, enqueue=msgspec.UNSET)
-    configured_realm = caller.realm if caller.reach == "own" else ""
-    if caller.reach == "all" and "admin" not in caller.permissions:
-        configured_realm = EVERY_REALM
+    # Below the role ``admin``, a key for all realms differs from one with ``realm: ""``.
+    configured_realm = EVERY_REALM if caller.reach == "all" and "admin" not in caller.permissions else caller.realm
     parts = [caller.source, configured_realm, sorted(caller.permissions), permit]
     if caller.authrole:  # Stored by relay 0.4: a session's identifier has no place for an empty one.
         parts.append(caller.authrole)

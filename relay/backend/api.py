@@ -30,7 +30,7 @@ class Backend(TokenSigner):
     Args:
         url: The node's HTTP URL. Nothing connects to it until the first request.
         other_urls: The URLs of further nodes. A request goes to the next URL only if no connection could be made, and
-            later requests begin with the URL that worked.
+            later requests begin with the URL that worked. A URL that has not answered in time is tried last.
         api_key: A key from ``relay init`` or ``relay key api``. It is needed for sending messages.
         secret: The ``secret`` of an ``auth.jwt`` entry, or a private key in PEM. It is needed for signing tokens.
         algorithm: One of that entry's ``algorithms``.
@@ -120,7 +120,7 @@ class Backend(TokenSigner):
 
     def batch(self) -> Batch:
         """Return an empty batch, in which to collect many messages for ``send``."""
-        return Batch(self._api_key)
+        return Batch(self._api_key, self.realm_name)
 
     def send(self, batch: Batch) -> list[Result]:
         """Send the messages of a batch in order, and return their results. The batch is empty afterwards.
@@ -128,7 +128,7 @@ class Backend(TokenSigner):
         A large batch takes several requests. It is no transaction: if some messages fail, the others are sent, and
         this raises ``BatchError``, which has the outcome of each.
         """
-        sending = BatchSending(batch)
+        sending = BatchSending(batch, self.realm_name)
         for request in sending.requests():
             try:
                 sending.read_reply(self.request(request.operation, **request.fields))

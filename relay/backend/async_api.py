@@ -89,11 +89,11 @@ class AsyncBackend(TokenSigner):
 
     def batch(self) -> Batch:
         """Return an empty batch, in which to collect many messages for ``send``."""
-        return Batch(self._api_key)
+        return Batch(self._api_key, self.realm_name)
 
     async def send(self, batch: Batch) -> list[Result]:
         """Send the messages of a batch in order, and return their results. The batch is empty afterwards."""
-        sending = BatchSending(batch)
+        sending = BatchSending(batch, self.realm_name)
         for request in sending.requests():
             try:
                 sending.read_reply(await self.request(request.operation, **request.fields))

@@ -131,6 +131,7 @@ class _Pool:
             except aiohttp.ConnectionTimeoutError:
                 failures.append(endpoint.connect_error(TimeoutError("timed out")))
             except TimeoutError:
+                self._settings.try_last(endpoint)
                 raise endpoint.timeout_error(self._settings.timeout_s) from None
             except aiohttp.ClientResponseError as error:
                 # Its repr has the request's headers, and so the API key.

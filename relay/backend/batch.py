@@ -12,6 +12,7 @@ from relay import errors
 from relay.backend import _operations
 from relay.backend._http import encode_request
 from relay.backend._operations import Operation, Request
+from relay.backend._realms import choose_realm
 from relay.backend.results import Enqueued, Published, Pushed
 from relay.wire.names import check_name
 
@@ -44,9 +45,13 @@ class Batch:
     """Messages that ``Backend.send`` sends together, which is several times faster than one request for each.
 
     ``Backend.batch`` creates one. Its methods have the arguments of ``Backend``'s, and only collect the messages.
+
+    Attributes:
+        realm_name: The realm of the back end that has created it, or "". Its messages are sent in no other.
     """
 
-    def __init__(self, handle_secret: str) -> None:
+    def __init__(self, handle_secret: str, realm_name: str) -> None:
+        self.realm_name = realm_name
         self._handle_secret = handle_secret
         self._steps: list[_Step] = []
 
@@ -97,7 +102,9 @@ class Batch:
 class BatchSending:
     """The requests and results of one call of ``send``. It takes the messages out of ``batch``."""
 
-    def __init__(self, batch: Batch) -> None:
+    def __init__(self, batch: Batch, realm_name: str) -> None:
+        realm = choose_realm(realm_name, batch.realm_name)
+        self._address = {"realm": realm} if realm else {}
         self._steps = list(batch)
         batch.clear()
         self._current: list[_Step] = []
@@ -114,7 +121,7 @@ class BatchSending:
                 if self._current and size > REQUEST_BYTES:
                     break
                 self._current.append(step)
-            yield Request("batch", {"steps": [msgspec.Raw(step.request) for step in self._current]})
+            yield Request("batch", {**self._address, "steps": [msgspec.Raw(step.request) for step in self._current]})
 
     def read_reply(self, reply: dict[str, Any]) -> None:
         """Take the results of the latest request."""

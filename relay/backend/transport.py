@@ -74,6 +74,8 @@ class HttpTransport:
             location = "" if response.status == 200 else response.getheader("Location", "")
             return response.status, location, body
         except TimeoutError:
+            self.settings.try_last(endpoint)
+            self.close()  # The idle connections lead to the same node, which may be frozen.
             raise endpoint.timeout_error(self.settings.timeout_s) from None
         except (OSError, HTTPException) as error:
             raise endpoint.exchange_error(error) from None

@@ -115,6 +115,8 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
             echo(f"relay: {escape(str(error), multiline=True)}", err=True, multiline=True)
             return FAILED
 
+        if operation.name == "realm.delete":
+            return _report_deletion(reply, options["as_json"])
         if options["as_json"]:
             echo_json(reply)
         else:
@@ -232,6 +234,21 @@ def summary(row: Row) -> str:
     """Format a reply that contains no lists as one line."""
     texts = {name: _format_value(name, value) for name, value in row.items()}
     return "  ".join(f"{_heading(name)} {text}" for name, text in texts.items() if text)
+
+
+def _report_deletion(reply: Row, as_json: bool) -> int:
+    """Print the result of ``realm.delete``, and return a failure if it is incomplete."""
+    realm = _format_value("realm", reply["realm"])
+    if as_json:
+        echo_json(reply)
+    elif reply["missing"]:
+        reasons = "; ".join(f"node {failure['node']}: {failure['why']}" for failure in reply["missing"])
+        echo(f"relay: the deletion of realm {realm} is incomplete, so repeat it; {reasons}", err=True)
+    elif reply["was_empty"]:
+        echo(f"realm {realm} had no sessions, queues, histories or last values; check its name with `relay realm list`")
+    else:
+        echo(f"realm {realm} is deleted")
+    return FAILED if reply["missing"] else 0
 
 
 def _print_realm(operation: Operation[Any, Any], reply: Row) -> None:

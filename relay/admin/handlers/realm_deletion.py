@@ -1,10 +1,11 @@
 """The operation ``realm.delete``.
 
-    the process that was asked:  revoke tokens ─▶ end sessions ─▶ close rooms ─▶ delete what all processes share
+    the process that was asked:  pause queues ─▶ revoke tokens ─▶ end sessions and rooms ─▶ delete what is shared
     then every process:          delete the queues, histories and last-seen times that it holds
 
-The clients go first, so that neither they nor their wills write behind the deletion. Every step is an ordinary change,
-which the stores replicate as usual and which is safe to repeat. An interrupted deletion therefore needs no record.
+The clients go before the data, so that neither they nor their wills write behind the deletion. Their jobs then return
+to the queues, which are paused because a worker can sign a new token at once. Every step is an ordinary change, which
+the stores replicate as usual and which is safe to repeat. An interrupted deletion therefore needs no record.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from relay.admin.handlers._retained import RetainedValues, clear_last_value
 from relay.admin.handlers.documents import CONFIG_PERMISSIONS
 from relay.admin.handlers.queues import run_queue_command
 from relay.admin.handlers.stored_channels import StoredChannels
-from relay.admin.schema import keys, rooms, sessions
+from relay.admin.schema import keys, queues, rooms, sessions
 from relay.admin.schema.base import Missing
-from relay.admin.schema.realms import DELETE_REALM, DeleteRealm, RealmDeleted
+from relay.admin.schema.realms import DELETE_REALM, LIST_REALMS, DeleteRealm, ListRealms, RealmDeleted
 from relay.core.authorization import allows_everything
 from relay.core.sessions.internal_session import SEQ
 from relay.util.coroutines import defer_outcome, start_coroutine
@@ -84,6 +85,8 @@ class RealmDeletion:
 
         caller = attrs.evolve(caller, name_permissions=EVERY_NAME)  # The steps also publish, and list rooms.
         execute = partial(self._dispatcher.execute, caller=caller)
+        listed = await execute(LIST_REALMS, ListRealms())
+        await self._pause_queues(caller)
         revoked = await execute(sessions.REVOKE_TOKEN, sessions.RevokeToken(everybody=True))
         ended = await execute(sessions.END_SESSIONS, sessions.EndSessions(everybody=True, text="the realm was deleted"))
         missing = [*revoked.missing, *ended.missing, *await self._close_rooms(caller)]
@@ -95,7 +98,20 @@ class RealmDeletion:
 
         # A node that has missed an earlier step may still have sessions, even if it has answered now.
         by_node = {entry.node: entry for entry in (*missing, *reply.missing)}
-        return msgspec.structs.replace(reply, missing=tuple(by_node.values()))
+        return msgspec.structs.replace(reply, missing=tuple(by_node.values()), was_empty=not listed.realms)
+
+    async def _pause_queues(self, caller: Caller) -> None:
+        async def pause(row: queues.QueueShown) -> None:
+            await run_queue_command(self._requester, self._router.queues, caller, row.queue, {"op": "pause"})
+
+        after = ""
+        while True:
+            request = queues.ListQueues(after=after, limit=NAMES_PER_PAGE)
+            page = await self._dispatcher.execute(queues.LIST_QUEUES, request, caller)
+            await self._for_each([row for row in page.queues if row.waiting], pause)
+            after = page.next
+            if not after:
+                return
 
     async def _close_rooms(self, caller: Caller) -> list[Missing]:
         missing: list[Missing] = []
@@ -151,8 +167,8 @@ class RealmDeletion:
 
     async def _delete_local_data(self, request: DeleteRealm, caller: Caller) -> RealmDeleted:
         realm = caller.realm
-        queues = [name for queue_realm, name in self._router.queues.registry.queues if queue_realm == realm]
-        await self._for_each(queues, partial(self._empty_queue, caller))
+        names = [name for queue_realm, name in self._router.queues.registry.queues if queue_realm == realm]
+        await self._for_each(names, partial(self._empty_queue, caller))
         async for channels in self._stored.all_names(realm):
             await self._for_each(channels, partial(self._purge_history, realm))
         await self._router.presence.users.forget(realm)

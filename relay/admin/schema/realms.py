@@ -60,6 +60,8 @@ class DeleteRealm(Request, frozen=True, kw_only=True):
 class RealmDeleted(InRealmFromNodes, frozen=True, kw_only=True):
     """The result of a deletion. It is complete only if no node is `missing`; otherwise, repeat it."""
 
+    was_empty: Annotated[bool, field(1, "true: `realm.list` did not show the realm, as after a misspelling")] = False
+
 
 LIST_REALMS: Final = Operation(
     name="realm.list",

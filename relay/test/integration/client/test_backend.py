@@ -478,6 +478,11 @@ class TransportTestsMixin(HttpServersMixin):
         backend = self.create(f"http://127.0.0.1:{self.silent_port()}", self.serve(self.echo), timeout_s=0.5)
         self.assertRaises(errors.DeadlineExceeded, backend.request, "a")
 
+    def test_later_requests_leave_a_url_that_has_not_answered(self):
+        backend = self.create(f"http://127.0.0.1:{self.silent_port()}", self.serve(self.echo), timeout_s=2)
+        self.assertRaises(errors.DeadlineExceeded, backend.request, "a")
+        self.assertEqual(backend.request("b")["path"], "/prefix/api/v1/b")
+
 
 class TransportTests(TransportTestsMixin, BlockingCase):
     def test_header_that_a_tracer_adds_in_request_is_sent_only_with_that_request(self):

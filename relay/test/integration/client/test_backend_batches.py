@@ -86,3 +86,10 @@ class BatchTests(SynchronousTestCase):
 
         self.assertEqual(asyncio.run(send()), [Enqueued(offset=1)])
         self.assertEqual((self.waiting_in("jobs", "acme"), self.waiting_in("jobs")), (1, 0))
+
+    def test_batch_stays_in_the_realm_in_which_it_was_made(self):
+        batch = self.backend.realm("acme").batch()
+        batch.enqueue("jobs", 1)
+        self.assertRaises(errors.ConfigError, self.backend.realm("globex").send, batch)
+        self.backend.send(batch)
+        self.assertEqual([self.waiting_in("jobs", realm) for realm in ("acme", "globex", "default")], [1, 0, 0])

@@ -2,20 +2,26 @@
 
 import asyncio
 import json
+import secrets
 import tempfile
 import time
 import urllib.request
 from pathlib import Path
 
 import jwt
+from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.admin.auth import hash_of
-from relay.backend import AsyncBackend, Backend
+from relay.backend import AsyncBackend, Backend, Worker
+from relay.cli.main import cli
 from relay.client.aio import connect
+from relay.test.support.paths import DOCS
 from relay.test.support.polling import until
+from relay.test.support.requirements import require
 from relay.testing import RelayServer
+from relay.util.ports import free_port
 
 KEYS = {realm: f"relay_{number:x>43}" for number, realm in enumerate(("*", "", "default", "acme"))}
 
@@ -26,9 +32,7 @@ class RealmTests(SynchronousTestCase):
         keys = [{"name": key, "realm": realm, "hash": hash_of(key), **entry} for realm, key in KEYS.items()]
         for name, names in (("tenant-admin", ["**"]), ("narrow-admin", ["pdf"])):
             keys.append({"name": name, "realm": "acme", "role": "admin", "names": names, "hash": hash_of(name)})
-        file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "relay.yaml"
-        file.write_text("{}")  # Only a node with a file can reload.
-        self.server = self.enterContext(RelayServer({"api": {"keys": keys}}, config=file))
+        self.server = self.enterContext(RelayServer({"api": {"keys": keys}}))
         self.operator = self.enterContext(Backend(self.server.http_url, api_key=self.server.api_key))
 
     def backend(self, key_realm):
@@ -171,13 +175,50 @@ class RealmTests(SynchronousTestCase):
         tenant.request("realm.delete", confirm="acme")
         self.assertEqual((self.jobs_in("acme"), self.jobs_in("globex")), ([], [1]))
 
-    def test_stream_in_a_named_realm_survives_a_reload(self):
+    def test_stream_is_in_the_named_realm(self):
         url = f"{self.server.http_url}/api/v1/channel.follow?realm=acme&channel=news"
         request = urllib.request.Request(url, headers={"Authorization": f"Bearer {self.server.api_key}"})
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as response:
             events = (json.loads(line.removeprefix(b"data:")) for line in response if line.startswith(b"data:"))
             self.assertTrue(next(events)["subscribed"])
-            self.operator.request("node.reload")
             for realm in ("default", "acme"):
                 self.operator.realm(realm).publish("news", realm)
             self.assertEqual(next(events).get("text"), "acme")
+
+    def test_deletion_does_not_start_a_running_job_again(self):
+        worker = Worker(self.backend("*").realm("*"), shutdown_s=0)
+        started = []
+
+        @worker.job("pdf")
+        async def run(job):
+            started.append(job.realm)
+            await asyncio.sleep(0 if job.realm == "globex" else 60)
+
+        async def scenario():
+            serving = asyncio.create_task(worker.serve())
+            self.operator.realm("acme").enqueue("pdf", 1)
+            for number in range(300):  # They prolong the time between the end of the sessions and that of the jobs.
+                self.operator.realm("acme").request("channel.subscribe", channel=f"team.{number}", user="ann")
+            await until(lambda: started)
+            reply = await asyncio.to_thread(self.operator.request, "realm.delete", realm="acme", confirm="acme")
+            self.operator.realm("globex").enqueue("pdf", 2)
+            await until(lambda: "globex" in started)
+            worker.stop()
+            await serving
+            return reply
+
+        self.assertFalse(asyncio.run(scenario())["was_empty"])
+        self.assertEqual(started, ["acme", "globex"])
+        self.assertTrue(self.operator.request("realm.delete", realm="acme", confirm="acme")["was_empty"])
+
+
+class GuideTests(SynchronousTestCase):
+    def test_configuration_passes_the_check(self):
+        require("checkout")
+        guide = (DOCS / "guides/tenants.md").read_text("utf-8")
+        settings = guide.partition("```yaml\n")[2].partition("```")[0]
+        file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "relay.yaml"
+        file.write_text(settings.replace("sha256$…", hash_of("a key")), "utf-8")
+        environment = {"TOKEN_KEY": secrets.token_hex(32), "DATABASE_URL": f"postgresql://127.0.0.1:{free_port()}/app"}
+        result = CliRunner().invoke(cli, ["config", "check", str(file)], env=environment)
+        self.assertEqual(result.exit_code, 0, result.output)

@@ -55,9 +55,9 @@ class ReplyCase(SynchronousTestCase):
         self.patch(admin_run, "run_command", run_command)
         self.patch(queue_run, "run_command", run_command)
 
-    def invoke(self, command):
+    def invoke(self, command, exit_code=0):
         result = CliRunner().invoke(cli, command, catch_exceptions=False)
-        self.assertEqual(result.exit_code, 0, result.output)
+        self.assertEqual(result.exit_code, exit_code, result.output)
         return result
 
 
@@ -101,6 +101,23 @@ class RevocationHintTests(ReplyCase):
     def test_logout_in_all_realms_lists_those_that_had_sessions(self):
         hint = self.hint_for(sessions=2, realm="*", realms=["acme", "globex"])
         self.assertEqual(hint, "relay: done in all realms; the sessions were in acme, globex\n")
+
+
+class RealmDeletionTests(ReplyCase):
+    def delete(self, exit_code=0, **reply):
+        self.replies["realm.delete"] = {"realm": "acme", "missing": [], "was_empty": False, **reply}
+        return self.invoke("realm delete --realm acme --confirm acme", exit_code)
+
+    def test_complete(self):
+        result = self.delete()
+        self.assertEqual((result.exit_code, result.stdout), (0, "realm acme is deleted\n"))
+
+    def test_unknown_name(self):
+        self.assertIn("check its name", self.delete(was_empty=True).stdout)
+
+    def test_missing_node_is_a_failure(self):
+        result = self.delete(exit_code=1, missing=[{"node": "2", "why": "no answer"}])
+        self.assertIn("incomplete, so repeat it; node 2: no answer", result.stderr)
 
 
 class FormatTests(ReplyCase):
