@@ -220,5 +220,5 @@ class GuideTests(SynchronousTestCase):
         file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "relay.yaml"
         file.write_text(settings.replace("sha256$…", hash_of("a key")), "utf-8")
         environment = {"TOKEN_KEY": secrets.token_hex(32), "DATABASE_URL": f"postgresql://127.0.0.1:{free_port()}/app"}
-        result = CliRunner().invoke(cli, ["config", "check", str(file)], env=environment)
-        self.assertEqual(result.exit_code, 0, result.output)
+        result = CliRunner().invoke(cli, ["config", "check", str(file)], env=environment, standalone_mode=False)
+        self.assertEqual((result.exception, result.return_value), (None, 0), result.output)
