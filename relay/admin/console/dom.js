@@ -129,7 +129,8 @@ export function save(name, type, ...parts) {
 
 const DONE_MS = 6000;
 const NOTICES_MAX = 5;
-const notices = h("div", { class: "notes", role: "status" });
+/** Belongs in the body at all times, so that the outcome of an action outlasts the sign-in that a restart ends. */
+export const notices = h("div", { class: "notes", role: "status" });
 
 /**
  * Show a notice, which screen readers also announce. Unless it reports a success, it stays until it is dismissed.
@@ -137,7 +138,6 @@ const notices = h("div", { class: "notes", role: "status" });
  * @param {import("./api.js").Outcome} [outcome]
  */
 export function notify(text, outcome = "done") {
-  if (!notices.isConnected) document.body.append(notices);
   const notice = h("p", { class: outcome === "done" ? "" : "bad", "data-outcome": outcome, title: "Dismiss (Esc)", click: () => notice.remove() }, text);
   put(notices, ...[...notices.children, notice].slice(-NOTICES_MAX));
   if (outcome === "done") setTimeout(() => notice.remove(), DONE_MS);

@@ -286,7 +286,7 @@ export class JobBrowser {
         this.table.untick([offset]);
       } catch (error) {
         failure = /** @type {Problem} */ (error);
-        remarks.push(`#${offset} ${failure.outcome === "unknown" ? "may or may not be" : "is not"} ${change.result} (${failure.message}).`);
+        remarks.push(`#${offset} ${failure.outcome === "unknown" ? "may or may not be" : "is not"} ${change.result} (${failure.message.replace(/\.$/, "")}).`);
         if (index + 1 < offsets.length) remarks.push(`Not tried: ${listed(offsets.slice(index + 1))}.`);
         break;
       }

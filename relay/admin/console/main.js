@@ -13,7 +13,7 @@ import { Banner } from "./banner.js";
 import { bridges } from "./bridges.js";
 import { channels, retained } from "./channels.js";
 import { Cluster } from "./cluster.js";
-import { dismissNotices, h, marked, notify, put, settleAddress, svg } from "./dom.js";
+import { dismissNotices, h, marked, notices, notify, put, settleAddress, svg } from "./dom.js";
 import { discardDrafts } from "./drafts.js";
 import { Features, OPTIONAL_PAGES } from "./features.js";
 import { showHelp } from "./help.js";
@@ -66,11 +66,11 @@ const GROUPS = [
   }],
 ];
 /** @type {Record<string, [string, Make, string]>} pages that are reached from another page, with that page's URL name */
-const SUBPAGES = { retained: ["Last values", retained, "channels"], schedules: ["Schedules", schedules, "queues"], realms: ["Realms", realms, "overview"] };
+const SUBPAGES = { retained: ["Last values", retained, "channels"], schedules: ["Schedules", schedules, "queues"], realms: ["Realms", realms, "realms"] };
 /** What a page shows of all realms, whichever is chosen. @type {Record<string, string>} */
 const ACROSS_REALMS = {
   overview: "The charts and totals cover", keys: "Keys, locks and leases belong to",
-  ...Object.fromEntries(["cluster", "application", "log", "maintenance", "settings"].map((name) => [name, "This page covers"])),
+  ...Object.fromEntries(["cluster", "application", "log", "maintenance", "settings", "realms"].map((name) => [name, "This page covers"])),
 };
 const PAGES = Object.assign({}, SUBPAGES, ...GROUPS.map(([, pages]) => pages));
 /** SVG paths in a square of 16 units. @type {Record<string, string>} */
@@ -211,6 +211,7 @@ function enter() {
         } }, "Sign out")),
     ),
     h("main", { class: "page", id: "main", tabindex: -1 }),
+    notices,
   );
   go();
   if (wanted !== realm()) notify(`The link is for the realm ${wanted}, but your key belongs to ${realm()}.`, "refused");
@@ -268,6 +269,7 @@ function ask(problem = "") {
     h("main", { class: "door" }, h("form", { class: "card", submit }, h("img", { src: "./icon.svg", alt: "", width: 44, height: 44 }),
       h("h1", {}, "relay console"), h("input", { autocomplete: "username", value: "relay console", hidden: true }), h("label", { for: "key" }, "API key"), key, failed, button,
       h("p", { class: "about" }, ...marked(WAYS_IN)))),
+    notices,
   );
   key.focus();
 }

@@ -1,7 +1,7 @@
 /** Writes a request to the HTTP API as code that the user can copy and run. */
 
 import { API_URL, temporaryKey, who } from "./api.js";
-import { marked } from "./dom.js";
+import { h } from "./dom.js";
 
 /** The caller who has signed in with the link from the terminal. Such a node may have no keys, and no file to add one to. */
 const TERMINAL = "the start-up link";
@@ -52,6 +52,8 @@ export function writeSample(language, operation, body) {
 }
 
 /** Say where the key of a sample comes from. @param {string} role @param {string} realm those that the key needs */
-export const explainKey = (role, realm) => marked(who() === TERMINAL
-  ? "The code contains the key of your sign-in, which works until you sign out."
-  : `Set RELAY_API_KEY to a key from \`relay key api NAME --role ${role} --realm=${quote(realm)} --add-to FILE\`, and reload the node.`);
+export function explainKey(role, realm) {
+  if (who() === TERMINAL) return ["The code contains the key of your sign-in, which works until you sign out."];
+  const command = `relay key api NAME --role ${role} --realm=${shell(realm)} --add-to FILE`;
+  return ["Set RELAY_API_KEY to a key from ", h("code", {}, command), ", and reload the node."];
+}

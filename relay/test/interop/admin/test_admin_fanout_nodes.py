@@ -159,7 +159,7 @@ class NodesTests(SynchronousTestCase):
         # A learner has that button, too, with another dialog: the page must know of the vote.
         tab.wait(lambda: "voter" in tab.texts("tbody tr:has([data-row='4']) td.node"))
         self.change_membership(tab, "Remove …", "will have 3 voters, and writes will need 2 of them.", "")
-        log_line = 'cluster.remove {"node":4}: done'  # may be logged after node 1 shows it
+        log_line = 'cluster.remove {"realm":"default","node":4}: done'  # may be logged after node 1 shows it
         nodes[follower].wait_until(lambda: log_line in nodes[follower].log)
         wait_until(
             lambda: any(f"via another node: {log_line}" in nodes[number].log for number in USERS)

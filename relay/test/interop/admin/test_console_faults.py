@@ -83,6 +83,22 @@ class LoginTests(FaultCase):
         self.poll()
         self.wait_for(".door .failed", "removed")
 
+    def test_notice_outlasts_a_restart_and_signing_out_reaches_other_tabs(self):
+        self.start("queues/parcels")
+        self.fail_next("lose")
+        self.click("[data-id=pause]")
+        self.notice()
+        self.restart()
+        self.enter_key()
+        self.assertEqual(self.notice()[0], "unknown")
+
+        first = self.tab.driver.current_window_handle
+        self.tab.driver.switch_to.new_window("tab")
+        self.tab.driver.get(f"{self.node.page}console")
+        self.click("#sign-out")
+        self.tab.driver.switch_to.window(first)
+        self.wait_for("#key")
+
 
 class DocumentTests(FaultCase):
     def setUp(self):

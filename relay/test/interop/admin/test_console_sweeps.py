@@ -146,7 +146,8 @@ class Stock:
         operate("publish", channel="orders.1", text="tea", retained=True)
         operate("channel.subscribe", channel="orders.1", user="ann")
         operate("channel.unsubscribe", channel="orders.1", user="acme")
-        operate("kv.save", name="prices", text="[1]", revision=self._documents().get("prices", 0))
+        if self._case.has_keys:
+            operate("kv.save", name="prices", text="[1]", revision=sum(each["revision"] for each in self._documents()))
         self.values["token"] = operate("token.issue", user="bob")["token"]
         self.values["listener-name"] = f"new{self._restorations}"
         operate("publish", realm="acme", channel="orders.1", text="tea", retained=True)
@@ -187,7 +188,7 @@ class Stock:
         }
 
     def _documents(self):
-        return {each["name"]: each["revision"] for each in self._operate("kv.documents")["documents"]}
+        return self._operate("kv.documents")["documents"] if self._case.has_keys else []
 
     def measure(self):
         """Return the node's state as numbers."""
@@ -199,7 +200,7 @@ class Stock:
             "publications": len(operate("channel.history", channel="orders.1")["messages"]),
             "last values": len(operate("retained.list")["values"]),
             "memberships": len(user["memberships"] + operate("user.show", user="acme")["memberships"]),
-            "saves": sum(each["version"] for each in operate("kv.documents")["documents"]),
+            "saves": sum(each["version"] for each in self._documents()),
             "listeners": len(self._listening()),
             "loggers": len(operate("logger.list")["loggers"]),
             "valid tokens": operate("token.check", token=self.values["token"])["valid"],
@@ -232,6 +233,8 @@ class Action(NamedTuple):
 
 
 class SweepCase(ConsoleCase):
+    has_keys = True
+
     def setUp(self):
         hook = {"name": "shop", "url": f"http://{HOST}:{free_port()}/", "secret": "a secret of 16 bytes"}
         self.start_nodes(
@@ -260,6 +263,7 @@ class SweepCase(ConsoleCase):
         """Open each page and the details of its first rows, and yield the place."""
         call = {"what": "call", "name": "tally.add", "value": json.dumps(str(self.stock.calls))}
         pages = [*self.links("nav.places a"), f"try?{urlencode(call)}"]
+        pages = [page for page in pages if self.has_keys or page != "keys"]
         for page in pages:
             self.open(page)
             pages += [link for link in self.links(".tools a, .views a, .scope a") if link not in pages]
@@ -426,4 +430,5 @@ class WorkerTests(WithWorkers, NodeTests):
 
 
 class RedisTests(OnRedis, NodeTests):
-    pass
+    has_keys = False
+    absent_operations = NodeTests.absent_operations | {"kv.save"}
