@@ -111,21 +111,24 @@ export class JobBrowser {
     return Boolean(this.shownNode) && this.shownNode !== this.localNode && "Each node has its own queues. Open the console on that node to do this.";
   }
 
-  /** @param {QueueShown | undefined} queue */
-  async refresh(queue) {
+  /** @param {QueueShown | undefined} queue @param {boolean} isSeparate whether each node has its own queues */
+  async refresh(queue, isSeparate) {
     if (!this.searches && !this.address.has("state") && queue?.dead && !queue.waiting) this.state = "dead";
     this.summary = queue;
-    // A queue is on several nodes only if they do not share their queues.
-    const chosen = this.address.get("node");
-    const listedNodes = queue && queue.nodes.length > 1 ? queue.nodes : [];
-    const nodes = chosen ? [...new Set([...listedNodes, chosen])] : listedNodes;
-    if (nodes.length && !this.localNode) this.localNode = (await ask("queue.jobs", { queue: this.queue, limit: 1 })).node;
-    update(this.node, ...nodes.map((node) => h("option", { value: node, "data-id": node, selected: node === (chosen ?? this.localNode) }, nodeLabel(node))));
-    this.node.hidden = !nodes.length;
+    if (isSeparate) await this.#offerNodes(queue?.nodes ?? []);
     this.#drawStates();
     if (this.isLive) await this.#find();
     if (this.failure) throw this.failure;
     if (Date.now() >= this.countAt) await this.#count();
+  }
+
+  /** @param {readonly string[]} holders the nodes that have a queue of this name */
+  async #offerNodes(holders) {
+    this.localNode = (await ask("queue.jobs", { queue: this.queue, limit: 1 })).node;
+    const chosen = this.address.get("node") ?? (holders.includes(this.localNode) ? undefined : holders[0]) ?? this.localNode;
+    update(this.node, ...[...new Set([...holders, chosen])].map((node) => h("option", { value: node, "data-id": node }, nodeLabel(node))));
+    this.node.value = chosen;
+    this.node.hidden = false;
   }
 
   /** Count the jobs by state. The next search will show any error. */

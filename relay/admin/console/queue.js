@@ -103,7 +103,7 @@ export class QueuePage extends Polled {
     this.#drawActions(queue);
     this.depth.show([queue?.depths ?? []], STEP_MS, Date.now(), SAMPLES);
     this.rates.show([queue?.enqueued ?? [], queue?.acked ?? []], STEP_MS, Date.now(), SAMPLES);
-    await this.jobs.refresh(queue);
+    await this.jobs.refresh(queue, page.separate);
 
     const request = { queue: this.name, node: this.jobs.node.value, limit: WORKERS_SHOWN };
     update(this.workers, ...workerTable(queue?.consumers ? await ask("queue.workers", request) : undefined));

@@ -105,7 +105,12 @@ class QueueOperations:
             ages = {queue: await read for queue, read in reads.items()}
             rows += [self._describe_queue(queue, request.samples, ages.get(queue, 0)) for queue in queues]
         sees_all = allows_everything(caller.name_permissions, "manage")
-        return QueuePage(queues=tuple(rows), next=next_cursor, warning="" if sees_all else HIDDEN_QUEUES)
+        return QueuePage(
+            queues=tuple(rows),
+            next=next_cursor,
+            warning="" if sees_all else HIDDEN_QUEUES,
+            separate=self._hub.stores.has_separate_queues,
+        )
 
     def _describe_queue(self, queue: Queue, sample_count: int, oldest_ms: int) -> QueueShown:
         samples = self.activity.samples(queue.realm, queue.name, sample_count)

@@ -87,6 +87,7 @@ class QueuePage(InRealmFromNodes, frozen=True, kw_only=True):
     queues: Annotated[tuple[QueueShown, ...], field(1, "in the requested order", "rows")]
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
     warning: Annotated[str, field(3, "set if the caller's permissions may hide some queues")] = ""
+    separate: Annotated[bool, field(4, "true: each node has its own queues, so a job's offset needs its node")] = False
 
 
 class OneQueue(Request, frozen=True, kw_only=True):

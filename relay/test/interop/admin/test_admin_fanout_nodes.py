@@ -161,8 +161,9 @@ class NodesTests(SynchronousTestCase):
         self.change_membership(tab, "Remove …", "will have 3 voters, and writes will need 2 of them.", "")
         log_line = 'cluster.remove {"realm":"default","node":4}: done'  # may be logged after node 1 shows it
         nodes[follower].wait_until(lambda: log_line in nodes[follower].log)
+        forwarded = 'cluster.remove {"node":4}: done'
         wait_until(
-            lambda: any(f"via another node: {log_line}" in nodes[number].log for number in USERS)
+            lambda: any(f"via another node: {forwarded}" in nodes[number].log for number in USERS)
         )  # by the current leader
         nodes[4].close()
 

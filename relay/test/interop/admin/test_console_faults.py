@@ -14,13 +14,13 @@ from selenium.webdriver.common.keys import Keys
 
 from relay.admin.auth import hash_of
 from relay.client.aio import connect
-from relay.test.support.fixtures.console import ConsoleCase, InCluster
+from relay.test.support.fixtures.console import ConsoleCase, InCluster, OnRedis
 from relay.test.support.paths import DOCS
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.browsers import Loop
 from relay.test.support.servers.node_process import NodeProcess
-from relay.test.tools.console_world import BOSS, CONFIG, sign_in
+from relay.test.tools.console_world import BOSS, CONFIG, operate, sign_in
 
 OTHER_ADMIN = "relay_of-another-one-who-may-everything"
 TENANT = "relay_of-somebody-in-another-realm"
@@ -358,6 +358,17 @@ class ChosenNodeTests(InCluster, FaultCase):
             self.choose(3)
             self.wait_for("main .stale .failed")
             self.assertEqual((self.tab.texts(rows), self.tab.texts("main [data-action]:enabled")), ([], []))
+
+
+class SeparateQueueTests(OnRedis, FaultCase):
+    def test_job_that_only_another_node_has_is_shown_and_cancelled(self):
+        self.start("queues/parcels")
+        operate(self.nodes[1], "enqueue", {"queue": "parcels"})
+        self.click("[aria-label='Select job 1']")
+        self.click(".bulk .bad")
+        self.click("dialog .main")
+        self.assertEqual(self.notice(), ("done", "1 job cancelled."))
+        self.assertEqual(operate(self.nodes[1], "queue.jobs", {"queue": "parcels"})["jobs"], [])
 
 
 class RealmTests(FaultCase):
