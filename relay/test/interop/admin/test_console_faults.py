@@ -69,13 +69,13 @@ class FaultCase(ConsoleCase):
 
 class LoginTests(FaultCase):
     def test_buttons_follow_the_role_and_a_removed_key_is_named(self):
-        self.start("queues/parcels", OTHER_ADMIN)
-        self.wait_for("[data-id=pause]:enabled")
+        self.start("users/ann", OTHER_ADMIN)
+        self.wait_for("[data-id^=End]:enabled")
         self.node.config["api"]["keys"][2]["role"] = "read"
         self.node.write_config()
         self.operate("node.reload")
         self.poll()
-        self.wait_for("[data-id=pause]:disabled[title*=operate]")
+        self.wait_for("[data-id^=End]:disabled[title*=operate]")
 
         del self.node.config["api"]["keys"][2]
         self.node.write_config()
