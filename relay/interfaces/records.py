@@ -272,6 +272,9 @@ class OwnedSession(msgspec.Struct, frozen=True, gc=False):
     dialect: str
 
 
+OVERTAKING: Final = "an earlier job has to be stored first"
+
+
 class QueuePut(msgspec.Struct):
     """A request to enqueue one message. On success, ``number`` is set and ``error`` is None."""
 
@@ -308,6 +311,28 @@ class QueuePut(msgspec.Struct):
     The store and the realm need room only for the difference. If this message is no larger, it is accepted even if they
     are over their limits. ``queue_bytes_max`` still applies to the whole message.
     """
+    follows: str = ""
+    """The ``key`` of a message that this one must not overtake, or "".
+
+    The request fails with ``Conflict`` unless it comes directly behind that message, in one atomic write, and that
+    message is accepted. The store therefore has nothing to remember, and a crash cannot keep only the later one.
+    """
+
+    def reject_unless_behind(self, previous: QueuePut | None) -> bool:
+        """Reject this record, which has ``follows``, unless ``previous`` is that message. Return whether it did."""
+        expected = self.realm, self.queue, self.follows, None
+        if previous is not None and (previous.realm, previous.queue, previous.key, previous.error) == expected:
+            return False
+        self.error = Conflict(OVERTAKING)
+        return True
+
+
+def without_overtaking(puts: Sequence[QueuePut]) -> list[QueuePut]:
+    """Reject the records of one atomic write that are not behind the message that they follow. Return the others."""
+    for index, put in enumerate(puts):
+        if put.follows:
+            put.reject_unless_behind(puts[index - 1] if index else None)
+    return [put for put in puts if put.error is None]
 
 
 ACKED: Final = 0

@@ -1,9 +1,12 @@
-"""Internal fields of a publish request. Like the others in ``kinds.OFF_WIRE``, they are never sent."""
+"""Internal fields of a publish or push request. Like the others in ``kinds.OFF_WIRE``, they are never sent."""
 
 from typing import Final
 
 FOLLOWS: Final = 143
-"""Store the publication only if the previous one in the store's batch does not have to be retried."""
+"""Store the publication only if the previous one in the store's batch does not have to be retried.
+
+In a push to a queue, the value is the idempotency key of the previous job.
+"""
 FROM_BROKER: Final = 144
 """The publication comes from a broker, which may be unable to wait or to send it again.
 

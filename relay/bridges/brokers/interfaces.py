@@ -178,6 +178,8 @@ RowParser = Callable[[str, str, str], Sequence[RowCommand]]
 """Converts a row's method, payload and default idempotency key to commands, or raises a ``RelayError``."""
 CommandOutcome = BaseException | None
 """The error of a command, or None if it has succeeded."""
+START_AGAIN: Final = Exception("the command has to be the first of those that start together")
+"""The outcome of a row's only command if it may have failed only because it started behind others."""
 
 REVOCATION_METHODS: Final = frozenset(("log_out", "remove_from_channel"))
 """The methods of the rows that take effect before the later rows of their transaction."""

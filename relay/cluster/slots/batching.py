@@ -56,6 +56,7 @@ class CommandBatcher[Item]:
             count against the storage limits.
         room_needed: Given a new message and its size, returns how many bytes must be free to store it.
         owner_bytes: Returns the size of the channel or queue that a new message would enlarge, if any.
+        admit: Returns those of one command's items that may be proposed, and sets the ``error`` of the others.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class CommandBatcher[Item]:
         checked: bool = True,
         room_needed: Callable[[Item, int], int] = lambda item, size: size,
         owner_bytes: Callable[[ReplicaStore, Item], int | None] = lambda store, item: None,
+        admit: Callable[[list[Item]], list[Item]] = lambda items: items,
     ) -> None:
         self._slots = slots
         self._bytes_max = bytes_max
@@ -78,6 +80,7 @@ class CommandBatcher[Item]:
         self._checked = checked
         self._room_needed = room_needed
         self._owner_bytes = owner_bytes
+        self._admit = admit
         self._queues_by_group: defaultdict[int, deque[_Batch]] = defaultdict(deque)
 
     def send(self, batch: Sequence[Item], done: Callable[[Sequence[Item]], object]) -> None:
@@ -108,7 +111,12 @@ class CommandBatcher[Item]:
             sized_items.append((item, size))
 
         limit = min(COMMAND_BYTES_MAX, self._bytes_max)
-        pieces = [(slot, piece) for slot, items in groups.values() for piece in split_by_size(items, limit)]
+        pieces = [
+            (slot, admitted)
+            for slot, items in groups.values()
+            for piece in split_by_size(items, limit)
+            if (admitted := self._admit(piece))
+        ]
         if not pieces:
             done(batch)
             return

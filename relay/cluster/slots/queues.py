@@ -15,7 +15,7 @@ from relay.cluster.slots.interfaces import ReplicaStore
 from relay.cluster.slots.manager import SlotManager
 from relay.errors import Full, RelayError, Unavailable
 from relay.interfaces import IQueueStore
-from relay.interfaces.records import QueueItem, QueuePut, QueueSettlement, QueueState
+from relay.interfaces.records import QueueItem, QueuePut, QueueSettlement, QueueState, without_overtaking
 from relay.interfaces.slot_commands import Pause, PurgeQueue, puts_of, settles_of
 
 ROW_BYTES: Final = 128
@@ -36,6 +36,7 @@ class SlotQueues:
             _record_put_result,
             room_needed=_room_needed,
             owner_bytes=_owner_bytes,
+            admit=without_overtaking,
         )
         self._settlement_batcher = CommandBatcher(
             slots, command_bytes_max, _locate_settlement, settles_of, _record_settlement_result, checked=False

@@ -32,6 +32,7 @@ from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
 from relay.interfaces.last_runs import LAST_RUN_KEY, describe_run
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
 from relay.wire import kinds, names
+from relay.wire._publish_fields import FOLLOWS
 from relay.wire.binary import encode_frame
 from relay.wire.internode import USER, MeteredSender, Target
 from relay.wire.job_tracking import TRACKING_LABEL
@@ -57,6 +58,17 @@ PUSHES_KNOWN_MAX: Final = 10_000
 def inbox_of(user: str) -> str:
     """Return the name of a user's inbox in the store. It ends with the unmodified user name, so it is unique."""
     return f"{INBOX}.{user}"
+
+
+def scoped_keys(session: Session, message: Message) -> tuple[str, str]:
+    """Return the stored forms of a push's idempotency key, and of the key of the push that it follows. Each may be "".
+
+    Keys are scoped to the user, and shared by that user's sessions.
+    """
+    key = message.get(kinds.IDEMPOTENCY_KEY, "")
+    check_key(key)
+    follows = message.get(FOLLOWS, "")
+    return key and f"{session.user}\n{key}", follows and f"{session.user}\n{follows}"
 
 
 def finish_push(session: Session, message: Message, sequencer: FrameSequencer, put: QueuePut) -> None:
@@ -169,13 +181,11 @@ class EnqueueHandler:
     def put(self, session: Session, message: Message, name: str) -> None:
         """Enqueue a session's push, and reply once it is stored."""
         hub = self._hub
-        # Idempotency keys are scoped to the user, and shared by that user's sessions.
-        key = message.get(kinds.IDEMPOTENCY_KEY, "")
-        check_key(key)
-        key = f"{session.user}\n{key}" if key else ""
+        key, follows = scoped_keys(session, message)
         metered = None if session.budget_owner is None else hub.budgets.describe_sender(session, message)
         done = partial(finish_push, session, message, self._sequencer)
-        self.store(session.realm.name, name, message, session.sender, key, done, by=session, metered=metered)
+        realm = session.realm.name
+        self.store(realm, name, message, session.sender, key, done, by=session, metered=metered, follows=follows)
         self._sequencer.begin_writes(session, QUEUE)
 
     def store(
@@ -189,6 +199,7 @@ class EnqueueHandler:
         key_s: float = 0.0,
         by: Session | None = None,
         metered: MeteredSender | None = None,
+        follows: str = "",
     ) -> None:
         """Store ``message`` in the queue with stored name ``name``, and call ``done(put)`` with the result.
 
@@ -212,6 +223,7 @@ class EnqueueHandler:
         queue = registry.find(realm, name)
         rule = registry.rule(name) if queue is None else queue.rule
         put = self._build_put(realm, name, rule, message, encode_frame(to_store), key, key_s)
+        put.follows = follows
         if metered is None:
             registry.put(registry.get(realm, name) if queue is None else queue, put, done)
         else:

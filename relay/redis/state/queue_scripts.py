@@ -22,6 +22,7 @@ TOO_MANY_QUEUES: Final = 4
 REDIS_FULL: Final = 5
 REALM_FULL: Final = 6
 NO_ROOM: Final = 7
+SKIPPED: Final = 8
 
 ACQUIRE: Final = PRELUDE + read_lua("queues/acquire")
 

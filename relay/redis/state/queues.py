@@ -17,7 +17,15 @@ from relay.core.queues.window import OVERHEAD_BYTES
 from relay.errors import Conflict, Full, NotFound, RelayError, Unavailable
 from relay.interfaces import IQueueStore
 from relay.interfaces.last_runs import LAST_RUN_KEY, expiring_key_of, horizon_s
-from relay.interfaces.records import LOAD_BYTES_MIN, QueueItem, QueuePut, QueueSettlement, QueueState
+from relay.interfaces.records import (
+    LOAD_BYTES_MIN,
+    OVERTAKING,
+    QueueItem,
+    QueuePut,
+    QueueSettlement,
+    QueueState,
+    without_overtaking,
+)
 from relay.redis.client import RedisClient
 from relay.redis.history import REALM_LIMIT_REACHED
 from relay.redis.memory import NO_LIMIT, NO_ROOM, ServerMemory
@@ -189,6 +197,7 @@ class RedisQueues:
             report_to(done, Deferred.fromCoroutine(write_in_steps(partition, records)))
 
     async def _put(self, partition: QueuePartition, puts: list[QueuePut]) -> None:
+        puts = without_overtaking(puts)
         memory = partition.memory
         rows = msgpack.encode(
             [_put_row(put, put.realm in self.full_realms, self._queue_bytes_max(put, memory)) for put in puts]
@@ -272,6 +281,7 @@ def _put_row(put: QueuePut, is_realm_full: bool, queue_bytes_max: int) -> tuple[
     needs_room = size > put.freed_bytes
     run = (expiring_key_of(put), horizon_s(put)) if put.key.startswith(LAST_RUN_KEY) else False
     return (
+        bool(put.follows),
         _name(put.realm, put.queue),
         size,
         put.at_ms,
@@ -296,6 +306,8 @@ def _settlement_row(settlement: QueueSettlement) -> tuple[object, ...]:
 def _put_error(put: QueuePut, status: int) -> RelayError:
     if status == scripts.CONFLICT:
         return Conflict(f"the idempotency key was already used for a different message ({put.number})")
+    if status == scripts.SKIPPED:
+        return Conflict(OVERTAKING)
     if status == scripts.QUEUE_FULL:
         return Full(f"the queue is full: its limit is {put.queue_bytes_max} bytes")
     if status == scripts.REALM_FULL:

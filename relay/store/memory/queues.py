@@ -169,7 +169,9 @@ class MemoryQueues:
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
         quota = self._quota
-        for put in batch:
+        for index, put in enumerate(batch):
+            if put.follows and put.reject_unless_behind(batch[index - 1] if index else None):
+                continue
             size = len(put.frame) + OVERHEAD_BYTES
             queue = self._get_queue(put.realm, put.queue)
             if queue is not None and put.key:

@@ -108,7 +108,7 @@ class QueueWriter:
 
     # --- operations -----------------------------------------------------------------------------------------------
 
-    def put(self, batch: Iterable[QueuePut]) -> None:
+    def put(self, batch: Sequence[QueuePut]) -> None:
         """Enqueue messages. Each item without an error is stored when the transaction commits."""
         if self._settlements:
             self._flush_settlements()
@@ -117,7 +117,9 @@ class QueueWriter:
         quota = self._row_cache.quota
         free_space = self._free_space
         rows = self._rows
-        for put in batch:
+        for index, put in enumerate(batch):
+            if put.follows and put.reject_unless_behind(batch[index - 1] if index else None):
+                continue
             realm = realms.get(put.realm)
             queue = realm.queues.get(put.queue) if realm is not None else None
             frame = put.frame

@@ -301,7 +301,7 @@ class SqliteWriter:
             self.channels.append(list(chain.from_iterable(appends)))
             appends.clear()
         if puts:
-            self.queues.put(chain.from_iterable(puts))
+            self.queues.put(list(chain.from_iterable(puts)))
             puts.clear()
 
     def _look_up_keys(self, ops: Sequence[Op]) -> None:

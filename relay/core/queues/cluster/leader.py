@@ -228,7 +228,15 @@ class QueueLeader:
             if not self._broken.admit(pipeline, request.pipelined):
                 raise errors.Unavailable("an earlier message to the queue has to be stored first")
             self._queues.puts.store(
-                realm, request.queue, message, message.sender, request.key, done, request.key_s, metered=request.metered
+                realm,
+                request.queue,
+                message,
+                message.sender,
+                request.key,
+                done,
+                request.key_s,
+                metered=request.metered,
+                follows=request.follows,
             )
         except errors.RelayError as error:
             failed(error)

@@ -44,6 +44,11 @@ local function put(body, name, size, now, due, expires, key, key_until, digest, 
 end
 
 local results = {}
-for index, row in ipairs(cmsgpack.unpack(ARGV[4])) do results[index] = {put(ARGV[4 + index], unpack(row))} end
+local is_accepted = false
+-- A row begins with whether it needs the previous one to have been accepted.
+for index, row in ipairs(cmsgpack.unpack(ARGV[4])) do
+  results[index] = row[1] and not is_accepted and {SKIPPED, 0} or {put(ARGV[4 + index], unpack(row, 2))}
+  is_accepted = results[index][1] == STORED or results[index][1] == DUPLICATE
+end
 save_queues()
 return cmsgpack.pack(results)

@@ -1,4 +1,5 @@
 local STORED, DUPLICATE, CONFLICT, QUEUE_FULL, TOO_MANY_QUEUES, REDIS_FULL, REALM_FULL, NO_ROOM = 0, 1, 2, 3, 4, 5, 6, 7
+local SKIPPED = 8
 local is_full = begin_writing()
 redis.call('HINCRBY', state, 'sequence', 1)
 

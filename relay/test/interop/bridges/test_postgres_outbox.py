@@ -5,8 +5,10 @@ import atexit
 import functools
 import json
 import os
+import re
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from urllib.request import Request, urlopen
 
 import asyncpg
 import psycopg
@@ -21,6 +23,7 @@ from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.orphans import add_forking_plugin, fork_children
 from relay.test.support.servers.postgres_process import PostgresProcess
+from relay.test.support.servers.redis_process import RedisProcess
 from relay.testing import RelayServer
 
 ORDERS = sqlalchemy.Table("orders", sqlalchemy.MetaData())
@@ -181,6 +184,74 @@ class FullStoreTests(SynchronousTestCase):
             self.assertEqual(read_history(node, "news"), [0])
             node.backend.request("channel.purge", channel="filler")
             wait_until(lambda: read_history(node, "news") == bodies, lambda: node.log_tail)
+
+
+class JobBatchTests(OutboxTestCase):
+    """Consecutive jobs for one queue share a write. The node has its own table, and reads it in large batches."""
+
+    table = "job_outbox"
+
+    def setUp(self):
+        super().setUp()
+        self.outbox.create_table()
+        self.addCleanup(self.connection.execute, f"DROP TABLE IF EXISTS {self.table}, {self.table}_failed")
+        source = {"name": "jobs", "topic": self.table, "retry_s_max": 0.2}
+        bridge = {"kind": "postgres", "dsn": self.postgres.dsn, "sources": [source]}
+        queues = [{"pattern": "small", "bytes_max": 50_000}]
+        self.node = self.enterContext(RelayServer({"bridges": [bridge], "queues": queues, **self.settings()}))
+
+    def settings(self):
+        return {}
+
+    def count_writes(self):
+        request = Request(f"{self.node.http_url}/metrics", headers={"Authorization": f"Bearer {self.node.api_key}"})
+        with urlopen(request) as response:
+            return int(re.search(rb"^relay_store_commits_total (\d+)", response.read(), re.MULTILINE)[1])
+
+    def enqueue(self, queue, bodies, options_by_body=None):
+        with self.connection.transaction():
+            for body in bodies:
+                self.outbox.enqueue(queue, [body], **(options_by_body or {}).get(body, {}))
+
+    def stored(self, queue):
+        return [job["body"][0] for job in self.node.backend.request("queue.peek", queue=queue, limit=300)["messages"]]
+
+    def test_jobs_share_writes(self):
+        self.node.backend.enqueue("jobs", [0])
+        before = self.count_writes()
+        self.enqueue("jobs", range(1, 200))
+        self.wait_until_empty()
+        self.assertIn(self.count_writes() - before, range(1, 40))
+        self.assertEqual(self.stored("jobs"), list(range(200)))
+
+    def test_smaller_jobs_do_not_overtake_one_that_does_not_fit(self):
+        self.node.backend.enqueue("small", ["x" * 30_000])
+        self.enqueue("small", [1, "y" * 30_000, 2, 3])
+        wait_until(lambda: "waits for a retry" in self.node.log_tail, lambda: self.node.log_tail)
+        self.assertEqual(self.stored("small")[1:], [1])
+
+        self.node.backend.request("queue.purge", queue="small")
+        self.wait_until_empty()
+        self.assertEqual(self.stored("small"), ["y" * 30_000, 2, 3])
+
+    def test_jobs_behind_an_invalid_one_need_no_retry(self):
+        self.enqueue(
+            "jobs", range(6), {1: {"delay_s": 10**9}, 2: {"idempotency_key": "k"}, 3: {"idempotency_key": "k"}}
+        )
+        self.wait_until_empty()
+        self.assertEqual(self.stored("jobs"), [0, 2, 4, 5])
+        self.assertNotIn("waits for a retry", self.node.log)
+
+
+class RedisJobBatchTests(JobBatchTests):
+    """The jobs take the way through the queue's leader, as in a cluster."""
+
+    def settings(self):
+        self.redis = self.enterContext(closing(RedisProcess())).start()
+        return {"store": {"kind": "redis"}, "redis": {"address": self.redis.address}}
+
+    def count_writes(self):
+        return sum(int(self.redis.call("HGET", key, "sequence") or 0) for key in self.redis.call("KEYS", "*:state"))
 
 
 class DriverTests(OutboxTestCase):

@@ -30,6 +30,33 @@ class QueueContract(Contract):
                 puts = [put for put in batch if (put.realm, put.queue) == (realm, queue)]
                 self.assertEqual([put.number for put in puts], list(range(1, len(puts) + 1)))
 
+    async def test_messages_that_follow_a_refused_one_are_not_stored(self) -> None:
+        store = self.store()
+        batch = [
+            self.message(key="a"),
+            self.message(key="b", follows="a"),
+            self.message(key="c", follows="b", queue_bytes_max=1),
+            self.message(key="a", follows="c"),
+            self.message(key="d", follows="a"),
+            self.message(key="independent"),
+        ]
+        await self.ask(store, store.queues.put, batch)
+        self.assertEqual([put.number for put in batch], [1, 2, 0, 0, 0, 3])
+        self.assertEqual([type(put.error) for put in batch[2:5]], [Full, Conflict, Conflict])
+
+    async def test_message_is_stored_only_directly_behind_the_one_that_it_follows(self) -> None:
+        store = self.store()
+        for earlier in ([], [self.message(key="other")], [self.message(queue="other", key="a")]):
+            follower = self.message(key="b", follows="a")
+            await self.ask(store, store.queues.put, [*earlier, follower])
+            self.assertIsInstance(follower.error, Conflict)
+
+    async def test_message_may_follow_a_duplicate(self) -> None:
+        store = self.store()
+        first, repeated = (self.message(key="a", key_until_ms=self.now_ms + 10**6) for _ in range(2))
+        await self.put(store, first)
+        self.assertEqual(await self.put(store, repeated, self.message(key="b", follows="a")), [1, 2])
+
     async def test_fields_round_trip(self) -> None:
         store = self.store()
         later = self.now_ms + 10**6

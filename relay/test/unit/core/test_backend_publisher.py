@@ -8,6 +8,7 @@ from relay.admin.dispatcher import Caller
 from relay.config import ChannelHistory, ChannelRule, Config, Limits
 from relay.core.channels import backend_publisher, histories
 from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.last_values import FakeLastValueStore, core_with_last_values, following_core
 from relay.wire import kinds
 from relay.wire._publish_fields import FROM_BROKER
 from relay.wire.message import Message
@@ -69,6 +70,40 @@ class OrderTests(SynchronousTestCase):
         self.start("durable.a", "durable.a", "durable.a")
         self.core.clock.advance(0)
         self.assertEqual(self.core.durable.batches, [3])
+
+
+class LastValueTests(SynchronousTestCase):
+    def setUp(self):
+        self.disk = FakeLastValueStore()
+        self.core = core_with_last_values(self.disk)
+
+    def start(self, *channels, body=b"1"):
+        messages = [Message(kinds.PUBLISH, channel, body) for channel in channels]
+        receipts = list(self.core.router.backend_publisher.publish_in_order(CALLER, messages))
+        self.core.clock.advance(0)
+        return receipts
+
+    def test_values_share_one_write_and_its_failure(self):
+        receipts = self.start("pos.a", "pos.b", "pos.c")
+        self.assertEqual([len(batch) for batch, _ in self.disk.waiting], [3])
+        self.disk.complete_writes(errors.Full("no room"))
+        for receipt in receipts:
+            self.failureResultOf(receipt, errors.Full)
+
+    def test_other_publication_does_not_overtake_a_value(self):
+        for channel in ("news", "mem.a", "disk.a"):
+            self.assertEqual(len(self.start("pos.a", channel, "pos.b")), 1)
+
+    def test_deletions_start_alone(self):
+        self.assertEqual(len(self.start("pos.a", "pos.b", body=b"")), 1)
+
+    def test_values_start_alone_if_the_store_can_refuse_some_of_a_write(self):
+        self.core = following_core(self.disk)
+        self.assertEqual(len(self.start("pos.a", "pos.b")), 1)
+
+    def test_values_start_alone_if_a_shared_subscription_could_fail_one(self):
+        self.core.hub.may_have_shared_subscriptions = True
+        self.assertEqual(len(self.start("pos.a", "pos.b")), 1)
 
 
 class SessionReuseTests(SynchronousTestCase):

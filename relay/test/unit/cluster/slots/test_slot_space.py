@@ -1,10 +1,13 @@
 """Tests for a cluster whose disks fill up. Each node's files are real, and its disk is as large as the test says."""
 
 import os
+from itertools import pairwise
 from pathlib import Path
 
+from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.slots import batching
 from relay.config.store import Store
 from relay.errors import Full
 from relay.interfaces.records import QueuePut, Retention
@@ -56,6 +59,23 @@ class SpaceTests(SynchronousTestCase):
         while (error := write("flood", 8)) is None:
             self.tick()
         self.assertIsInstance(error, Full)
+
+    def enqueue_in_order(self, *frames, **second):
+        """Store jobs that follow each other, and return their numbers. ``second`` has further fields for that job."""
+        batch = [QueuePut("r", "jobs", frame, NOW_MS, key=f"k{index}") for index, frame in enumerate(frames)]
+        for previous, put in pairwise(batch):
+            put.follows = previous.key
+        batch[1] = replace(batch[1], **second)
+        results = []
+        self.cluster.nodes[1].queues.put(batch, results.extend)
+        return [put.number for put in self.cluster.until(lambda: results)]
+
+    def test_job_does_not_overtake_a_refused_one(self):
+        self.assertEqual(self.enqueue_in_order(b"1", b"2", b"3", b"4", queue_bytes_max=1), [1, 0, 0, 0])
+
+    def test_job_does_not_follow_one_in_another_command_which_could_fail_alone(self):
+        self.patch(batching, "COMMAND_ITEMS_MAX", 2)
+        self.assertEqual(self.enqueue_in_order(b"1", b"2", b"3", b"4"), [1, 2, 0, 0])
 
     def test_flooded_channel_leaves_room_in_every_group(self):
         self.flood(self.publish)
