@@ -38,6 +38,10 @@ CHECK_S: Final = 1.0
 FRESH_S: Final = 3.0
 """How long a successful check counts, from its start. An election fits into that."""
 TICK_S: Final = 0.25
+LINGER_S: Final = 30.0
+"""How long a feed outlives its last view, so that a page which is opened next need not load it again."""
+LINGERING_MAX: Final = 16
+"""The number of feeds without a view. They count against no session's limits, and each makes its changes cost more."""
 FEED_BYTES: Final = 2048
 """The estimated memory cost of an empty feed."""
 NO_SPACE: Final = "the views of this node take too much memory (last_values.bytes_max); view a narrower pattern"
@@ -170,6 +174,8 @@ class LastValueFeeds:
         self._hub = hub
         self._table = table
         self._feeds: dict[tuple[str, str], Feed] = {}
+        self._lingering: dict[Feed, float] = {}
+        """The feeds without a view, oldest first, and when each is closed."""
         self._patterns: PatternTable[Feed] = PatternTable()
         self._confirmed_s = -math.inf
         self._check_error: errors.RelayError | None = None
@@ -180,6 +186,10 @@ class LastValueFeeds:
 
     def __len__(self) -> int:
         return len(self._feeds)
+
+    def count_viewed(self) -> int:
+        """Return the number of feeds that have a view."""
+        return len(self._feeds) - len(self._lingering)
 
     # --- viewers --------------------------------------------------------------------------------------------------
 
@@ -192,16 +202,24 @@ class LastValueFeeds:
         feed = self._feeds.get((realm, pattern))
         if feed is None:
             return self._create(realm, pattern, owner)
+        self._lingering.pop(feed, None)
         feed.viewers[owner] += 1
         return feed
 
     def release(self, feed: Feed, owner: str) -> None:
-        """Remove a view, and the feed with its last one."""
+        """Remove a view. After its last one, a feed that has loaded any values is kept for ``LINGER_S``."""
         feed.viewers[owner] -= 1
         if not feed.viewers[owner]:
             del feed.viewers[owner]
-        if not feed.viewers:
+        if feed.viewers:
+            return
+        if not feed.has_loaded or not feed.log.entries:
             self._close(feed)
+            return
+
+        self._lingering[feed] = self._hub.clock.seconds() + LINGER_S
+        if len(self._lingering) > LINGERING_MAX:
+            self._close(next(iter(self._lingering)))
 
     def stale_reason(self, feed: Feed) -> str:
         """Return why a feed may lack a value that was acknowledged ``FRESH_S`` ago, or "" if it lacks none."""
@@ -225,13 +243,17 @@ class LastValueFeeds:
     def _make_room(self, size: int, realm: str, owners: Collection[str]) -> bool:
         """Close the feeds of others until ``size`` more bytes fit. Return False if that would be unfair.
 
-        A feed may grow at the expense of those who hold more. Feeds with the same viewers are weighed together, so one
-        user's many small views add up, and nobody loses a view for sharing it with such a user.
+        Feeds without a view go first. Then a feed may grow at the expense of those who hold more. Feeds with the same
+        viewers are weighed together, so one user's many small views add up, and nobody loses a view for sharing it
+        with such a user.
 
         Args:
             owners: The viewers of the feed that needs the room.
         """
         while self.bytes + size > self._hub.config.last_values.bytes_max:
+            if self._lingering:
+                self._close(next(iter(self._lingering)))
+                continue
             holdings: dict[tuple[str, frozenset[str]], list[Feed]] = {}
             for feed in self._feeds.values():
                 holdings.setdefault((feed.realm, frozenset(feed.viewers)), []).append(feed)
@@ -268,6 +290,7 @@ class LastValueFeeds:
             return
         feed.is_closed = True
         del self._feeds[feed.realm, feed.pattern]
+        self._lingering.pop(feed, None)
         self._patterns.remove(feed.pattern, feed)
         self.bytes -= FEED_BYTES + feed.log.bytes
         feed.log = LastValueLog(owns_events=False)
@@ -319,6 +342,9 @@ class LastValueFeeds:
         return int(self._hub.unix_time() * 1000)
 
     def _tick(self) -> None:
+        for feed, until_s in list(self._lingering.items()):
+            if until_s <= self._hub.clock.seconds():
+                self._close(feed)
         self._hub.scheduler.run(self._remove_expired())
         self._report_freshness()
 

@@ -448,6 +448,16 @@ class LastValueTests(StateTestCase):
         await self.write(**doors, **{f"car.{number}.lamp": b"on" for number in range(100)})
         self.assertEqual(await self.stored("car.*.door"), doors)
 
+    async def test_page_first_fetches_only_the_names_that_it_can_hold(self):
+        self.patch(last_values, "MATCHES_MAX", 2)
+        await self.write(**{f"car.{number}": b"on" for number in range(100)})
+        self.redis.call("CONFIG", "SET", "slowlog-log-slower-than", 0)
+        self.addCleanup(self.redis.call, "CONFIG", "SET", "slowlog-log-slower-than", 10_000)
+        self.redis.call("SLOWLOG", "RESET")
+        await self.stored("car.*")
+        commands = [entry[3] for entry in self.redis.call("SLOWLOG", "GET", 128)]
+        self.assertIn(b"2", {words[-1] for words in commands if words[0] == b"ZRANGEBYLEX"})
+
     async def test_pages_of_names_have_each_name_once(self):
         self.patch(last_values, "NAMES_MAX", 3)
         cars = sorted(f"car.{number}" for number in range(200))

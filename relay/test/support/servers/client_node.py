@@ -223,7 +223,7 @@ class ClientNode:
 
     def count_viewed_patterns(self) -> int:
         """Return the number of patterns of which any client has a view."""
-        return len(self.router.channels.views.feeds)
+        return self.router.channels.views.feeds.count_viewed()
 
     def goodbye(self, reason: int) -> None:
         """Close every connection with a goodbye frame."""

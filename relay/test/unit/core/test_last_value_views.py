@@ -6,7 +6,16 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import HistoryLimits
 from relay.core.last_values.base import LastValueEntry
-from relay.core.last_values.feeds import CHECK_S, ENTRY_BYTES, FEED_BYTES, FRESH_S, REMOVALS_MIN, LastValueLog
+from relay.core.last_values.feeds import (
+    CHECK_S,
+    ENTRY_BYTES,
+    FEED_BYTES,
+    FRESH_S,
+    LINGER_S,
+    LINGERING_MAX,
+    REMOVALS_MIN,
+    LastValueLog,
+)
 from relay.core.last_values.following import FollowingTable
 from relay.core.last_values.reader import LastValuePage, LastValueReader
 from relay.core.last_values.table import LastValueTable
@@ -387,6 +396,55 @@ class LimitTests(ViewCase):
         viewer.ask()
         self.retain("s.a", b"1")
         self.assertEqual((viewer.result(), self.feeds.bytes), ("limit", 0))
+
+
+class LingeringTests(ViewCase):
+    def setUp(self):
+        super().setUp()
+        self.retain("s.a", b"1")
+        self.open().ask(close=True)
+
+    def test_later_view_loads_nothing_and_has_the_changes_in_between(self):
+        self.patch(self.table, "read_committed", lambda realm, pattern: self.fail("the values were loaded again"))
+        self.retain("s.a", b"")
+        self.retain("s.b", b"1")
+        self.assertEqual(self.open().page, ["s.b"])
+
+    def pass_lingering_time(self, viewer=None):
+        for _ in range(int(LINGER_S) + 1):
+            self.bob.send(kinds.PING, seq=0)
+            if viewer is not None:
+                viewer.ask(immediate=True)
+            self.core.pass_time(1)
+
+    def test_log_is_dropped_in_the_end(self):
+        self.pass_lingering_time()
+        self.assertEqual((len(self.feeds), self.feeds.bytes), (0, 0))
+
+    def test_log_that_is_viewed_again_stays(self):
+        viewer = self.open()
+        self.pass_lingering_time(viewer)
+        self.assertEqual(viewer.ask(immediate=True), "ok")
+
+    def test_number_of_logs_is_limited(self):
+        for number in range(2 * LINGERING_MAX):
+            self.retain(f"t{number}.a", b"1")
+            self.open(f"t{number}.*").ask(close=True)
+        self.assertEqual(len(self.feeds), LINGERING_MAX)
+
+    def test_log_makes_room_for_a_larger_view(self):
+        for name in "abcdefgh":
+            self.retain(f"t.{name}", b"1")
+        self.configure("last_values", bytes_max=FEED_BYTES + 9 * ENTRY_BYTES)
+        self.assertEqual(len(self.open("t.*").page), 8)
+
+    def test_growing_log_ends_no_view(self):
+        for name in "abcdefgh":
+            self.retain(f"t.{name}", b"1")
+        viewer = self.open("t.*")
+        self.configure("last_values", bytes_max=self.feeds.bytes)
+        self.retain("s.b", b"1")
+        self.assertEqual((viewer.ask(), len(self.feeds)), ("waiting", 1))
 
 
 class LogTests(SynchronousTestCase):
