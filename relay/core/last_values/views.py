@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from relay.config import ChannelRule
     from relay.core.hub import Hub
     from relay.core.identity import Identity
-    from relay.core.last_values.base import BaseLastValues, LastValueEntry
+    from relay.core.last_values.base import BaseLastValues
     from relay.core.sessions.session import Session
 
 WAIT_S: Final = 4.0
@@ -287,34 +287,50 @@ class View(TimerEntry):
         has_denied = needs_deny_filter(session.identity.permissions, self.feed.pattern)
         now_ms = int(self._hub.unix_time() * 1000)
 
+        page: list[Message] = []
+        replacements = 0  # The values from this index on may replace one that the viewer has.
         size = 0
         for examined, entry in enumerate(values.changes_after(number)):
             if examined >= limits.page_messages_max or size >= limits.page_bytes_max:
-                return number
+                break
             number = entry.number
             # An exception for a subscription's token would not do: the value would stay when that subscription ends.
             if has_denied and is_denied(session, entry.name):
                 continue
-            value_bytes = self._send_value(seq, entry, now_ms)
-            if not value_bytes and number > start:
-                self._hub.replay(session, Message(kinds.REPLY, entry.name, flags=kinds.MORE, seq=seq))
-            size += value_bytes or len(entry.name)
-        return values.head
 
-    def _send_value(self, seq: int, entry: LastValueEntry, now_ms: int) -> int:
-        """Send an entry's value, and return its size. Return 0 if it has none that the session may and can receive."""
+            event = self._views.table.event_of(entry, now_ms)
+            audience = None if event is None else event.get(kinds.AUDIENCE)
+            if event is not None and (audience is None or audience(session)):
+                event.kind = kinds.REPLY
+                event.seq = seq
+                event.flags = kinds.RETAINED | kinds.MORE
+                page.append(event)
+                size += buffered_bytes(event)
+            else:
+                size += len(entry.name)
+                if number > start:
+                    page.append(_removal(entry.name, seq))
+            if number <= start:
+                replacements = len(page)
+        else:
+            number = values.head
+        self._send_replies(page, replacements)
+        return number
+
+    def _send_replies(self, page: list[Message], replacements: int) -> None:
         session = self._session
-        event = self._views.table.event_of(entry, now_ms)
-        audience = None if event is None else event.get(kinds.AUDIENCE)
-        if event is None or (audience is not None and not audience(session)):
-            return 0
+        is_filtered = any(reply.fields is not None and kinds.FILTERS in reply.fields for reply in page)
+        if not page or (not is_filtered and session.try_send_replies(page)):
+            return
+        for index, reply in enumerate(page):
+            sent_before = session.sent
+            self._hub.replay(session, reply)  # This skips a value that the session's encoding cannot carry.
+            if session.sent == sent_before and reply.flags & kinds.RETAINED and index >= replacements:
+                self._hub.replay(session, _removal(reply.name, reply.seq))
 
-        event.kind = kinds.REPLY
-        event.seq = seq
-        event.flags = kinds.RETAINED | kinds.MORE
-        sent_before = session.sent
-        self._hub.replay(session, event)  # This skips a value that the session's encoding cannot carry.
-        return buffered_bytes(event) if session.sent > sent_before else 0
+
+def _removal(channel: str, seq: int) -> Message:
+    return Message(kinds.REPLY, channel, flags=kinds.MORE, seq=seq)
 
 
 class LastValueViews:

@@ -20,7 +20,7 @@ from relay.core.last_values.following import FollowingTable
 from relay.core.last_values.reader import LastValuePage, LastValueReader
 from relay.core.last_values.table import LastValueTable
 from relay.core.last_values.views import IDLE_S, SLACK_S, WAIT_S
-from relay.errors import Unavailable
+from relay.errors import BadBody, Unavailable
 from relay.interfaces.records import LastValue
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.last_values import config_with_rules, publish_retained
@@ -28,6 +28,7 @@ from relay.test.support.fixtures.views import Viewer
 from relay.wire import kinds
 from relay.wire.audience import USER, Audience, AudienceList
 from relay.wire.binary import encode_frame
+from relay.wire.contracts import BINARY_STREAM
 from relay.wire.message import Message
 
 
@@ -156,6 +157,30 @@ class ChangeTests(ViewCase):
         for name in "ab":
             self.retain(f"s.{name}", bytes(1024))
         self.assertEqual(self.open().page, ["s.a"])
+
+    def test_values_of_a_page_take_one_write_on_a_stream(self):
+        for name in "abc":
+            self.retain(f"s.{name}", b"1")
+        writes = []
+        self.bob.peer.encoding = BINARY_STREAM
+        self.bob.peer.send = lambda frames, key, flags: writes.append(frames)
+        self.bob.send(kinds.LAST_VALUES, "s.*", {"view": 1, "open": True})
+        self.core.pass_time(1)
+        self.assertEqual([frames.count(b"s.") for frames in writes], [3, 0])
+
+    def test_value_that_cannot_be_encoded_removes_the_previous_one(self):
+        def encode_run(run):
+            if run.first.body == b"bad":
+                raise BadBody("it cannot be encoded")
+            return encode_frame(run.first)
+
+        self.bob.peer.encoding = BINARY_STREAM
+        self.bob.peer.encode_run = encode_run
+        self.retain("s.a", b"1")
+        viewer = self.open()
+        self.retain("s.a", b"bad")
+        self.retain("s.b", b"1")
+        self.assertEqual((viewer.ask(), viewer.page, list(viewer.values)), ("ok", ["s.a", "s.b"], ["s.b"]))
 
     def test_number_can_be_used_for_another_pattern(self):
         self.retain("t.a", b"1")
