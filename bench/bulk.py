@@ -1,0 +1,218 @@
+"""Measures the operations on many items or bytes, small and large, beside another revision and NATS's key-value store.
+
+    bin/compile bench/bulk.py REVISION [--only ROW…] [--rounds 3]
+
+A cost is the processor time of the servers, without PostgreSQL's, or that of the JavaScript client. A ratio above 1
+means that this checkout is cheaper. NATS reads the same number of values of the same size, with a watch.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import json
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import attrs
+import beside
+import deployments
+import last_values
+import peers
+from deployments import Deployment
+from last_values import BODY, LOAD_S_MAX, ROOT, Round, put_all
+
+from relay.backend import Backend, Outbox
+from relay.test.support.polling import wait_until
+from relay.test.support.servers.postgres_process import PostgresProcess
+
+VALUE: Final = json.loads(BODY)
+PUBLICATIONS: Final = 2000
+PATTERNS: Final = [".".join(parts) for parts in itertools.product(["plain"], "a*", "b*", "c*", ["*.*", "**"])]
+"""Each matches all values, but has a log of its own."""
+CLIENT: Final = """
+import asyncio, sys
+from relay.client.aio import connect
+async def main():
+    async with await connect(sys.argv[1]) as client:
+        {code}
+asyncio.run(main())
+"""
+CONVERT_BYTES: Final = """
+    const form = await import(process.argv[1]), bytes = new Uint8Array(+process.argv[2]).map((_, index) => index);
+    const convert = () => form.valueOf(form.decodeMessage(form.encodeMessage({kind: "push", ...form.bodyOf(bytes)})));
+    const count = Math.ceil(1e7 / (bytes.length + 1000)), before = (convert(), process.cpuUsage());
+    for (let number = 0; number < count; number++) convert();
+    const { user, system } = process.cpuUsage(before);
+    console.log((user + system) / count);
+"""
+
+Side = tuple[Deployment, Round]
+Prepare = Callable[[AsyncExitStack, Path, int], Awaitable[Side]]
+"""Starts and fills the servers of a checkout, for one size of a row."""
+
+
+def start(stack: AsyncExitStack, source: Path, on: str = "single", **sections: object) -> tuple[Deployment, Backend]:
+    stores = stack.enter_context(deployments.redis_server()).servers if on == "redis" else []
+    sections["api"] = {"this_machine": "operate"}
+    for redis in stores:
+        sections |= {"store": {"kind": "redis"}, "redis": {"address": redis.addresses["tcp"].replace("//", "")}}
+    nodes = deployments.relay(3 if on == "cluster" else 1, production=False, source=source, **sections)
+    deployment = attrs.evolve(stack.enter_context(nodes), stores=stores)
+    return deployment, Backend(deployment.servers[0].addresses["http"], timeout_s=LOAD_S_MAX)
+
+
+async def drain_outbox(kinds: str, stack: AsyncExitStack, source: Path, count: int, on: str = "single") -> Side:
+    """Write rows of ``kinds`` in turn into one partition: j for a job, v for a last value, h for a history."""
+    postgres = stack.enter_context(closing(PostgresProcess())).start()
+    connection = stack.enter_context(postgres.connect())
+    outbox = Outbox(connection)
+    outbox.create_table()
+    bridge = {"kind": "postgres", "dsn": postgres.dsn, "sources": [{"name": "app", "topic": "relay_outbox"}]}
+    deployment, _ = start(stack, source, on, bridges=[bridge])
+    writers = {
+        "j": lambda number: outbox.enqueue("jobs", VALUE),
+        "v": lambda number: outbox.publish(f"plain.{number}", VALUE, retained=True),
+        "h": lambda number: outbox.publish("durable.news", VALUE),
+    }
+
+    async def drain() -> None:
+        with connection.transaction():
+            for number in range(count):
+                writers[kinds[number % len(kinds)]](number)
+        wait_until(lambda: not connection.execute("SELECT FROM relay_outbox LIMIT 1").rowcount, timeout_s=300)
+
+    return deployment, drain
+
+
+def records(size: int) -> bytes:
+    return json.dumps([{"id": number, "name": "x" * 70} for number in range(size // 92)]).encode()
+
+
+async def run_client(source: Path, deployment: Deployment, code: str) -> None:
+    """Run a line of code with the checkout's own client, since a newer one may refuse its node."""
+    command = [sys.executable, "-c", CLIENT.format(code=code), deployment.servers[-1].addresses["tcp"]]
+    await asyncio.to_thread(subprocess.run, command, cwd=source, check=True)
+
+
+def publish_all(backend: Backend, names: list[str], value: object, **options: object) -> None:
+    for some in itertools.batched(names, 50, strict=False):
+        backend.request("batch", steps=[{"publish": {"channel": name, "body": value, **options}} for name in some])
+
+
+async def read_history(over_http: bool, stack: AsyncExitStack, source: Path, size: int) -> Side:
+    deployment, backend = start(stack, source)
+    publish_all(backend, ["durable.news"] * PUBLICATIONS, json.loads(records(size)))
+
+    async def read_pages() -> None:
+        page = {"next": 0}
+        while "next" in page:
+            page = backend.request("channel.history", channel="durable.news", after=page["next"], limit=1000)
+
+    code = f"await client.history('durable.news', limit={PUBLICATIONS})"
+    return deployment, read_pages if over_http else partial(run_client, source, deployment, code)
+
+
+async def read_values(how: str, on: str, stack: AsyncExitStack, source: Path, count: int) -> Side:
+    deployment, backend = start(stack, source, on)
+    publish_all(backend, [f"plain.a.b.c.{number % 2}.{number}" for number in range(count)], VALUE, retained=True)
+    patterns = itertools.cycle(PATTERNS if how == "first view" else PATTERNS[:1])
+
+    async def read_halves() -> None:
+        code = f"await asyncio.gather(*(client.last_values('plain.a.b.c.%d.*' % n, limit={count}) for n in (0, 1)))"
+        await run_client(source, deployment, code)
+
+    async def read_list() -> None:
+        after = ""
+        while after := backend.request("retained.list", after=after, limit=1000).get("next"):
+            pass
+
+    async def view() -> None:
+        code = f"assert len(await client.last_values_view({next(patterns)!r}, timeout_s={LOAD_S_MAX})) == {count}"
+        await run_client(source, deployment, code)
+
+    return deployment, {"halves": read_halves, "list": read_list}.get(how, view)
+
+
+async def enqueue(stack: AsyncExitStack, source: Path, size: int) -> Side:
+    """Send jobs in batches of ``size``. The other revision gets a request for each."""
+    deployment, backend = start(stack, source)
+
+    async def send() -> None:
+        batch = backend.batch()
+        for number in range(1, PUBLICATIONS + 1):
+            (batch if source == ROOT else backend).enqueue("jobs", VALUE)
+            if source == ROOT and number % size == 0:
+                backend.send(batch)
+
+    return deployment, send
+
+
+async def watch(stack: AsyncExitStack, count: int, body: bytes) -> Side:
+    nats = stack.enter_context(last_values.start_nats())
+    writer = await last_values.connect_to_nats(stack, nats)
+    await put_all(partial(writer.put, value=body), [f"plain.{number}" for number in range(count)])
+    return nats, partial(last_values.once, last_values.load_watch, nats, count)
+
+
+ROWS: Final[dict[str, tuple[Prepare, str, tuple[int, int]]]] = {
+    "outbox-jobs": (partial(drain_outbox, "j"), "rows", (100, 2000)),
+    "outbox-jobs-cluster": (partial(drain_outbox, "j", on="cluster"), "rows", (100, 2000)),
+    "outbox-values": (partial(drain_outbox, "v"), "rows", (100, 2000)),
+    "outbox-alternating": (partial(drain_outbox, "hj"), "rows", (100, 2000)),
+    "history": (partial(read_history, False), "bytes", (100, 10_000)),
+    "history-http": (partial(read_history, True), "bytes", (100, 10_000)),
+    "two-readers": (partial(read_values, "halves", "single"), "values", (1000, 100_000)),
+    "retained-list": (partial(read_values, "list", "single"), "values", (1000, 100_000)),
+    "later-view": (partial(read_values, "later view", "single"), "values", (1000, 100_000)),
+    "first-view-redis": (partial(read_values, "first view", "redis"), "values", (1000, 50_000)),
+    "batch": (enqueue, "jobs at once", (10, 500)),
+}
+"""Each row's set-up, the unit of its sizes, and those sizes."""
+
+
+async def measure(row: str, sources: dict[str, Path], rounds: int) -> None:
+    prepare, unit, sizes = ROWS[row]
+    for size in sizes:
+        count = size if unit in ("rows", "values") else PUBLICATIONS
+        async with AsyncExitStack() as stack:
+            sides = {name: await prepare(stack, source, size) for name, source in sources.items()}
+            if unit in ("bytes", "values"):
+                sides["NATS"] = await watch(stack, count, records(size) if unit == "bytes" else BODY)
+            await last_values.compare(f"{row}, {size} {unit}", sides, rounds, count)
+
+
+def measure_javascript(sources: dict[str, Path]) -> None:
+    for size in (100, 700_000):
+        print(f"javascript, {size} bytes")
+        costs_us = []
+        for name, source in sources.items():
+            module = source / "relay/client/browser/relay-form.js"
+            command = ["node", "--input-type=module", "-e", CONVERT_BYTES, module.as_uri(), str(size)]
+            costs_us.append(float(subprocess.check_output(command)))
+            print(f"  {name:16} {costs_us[-1]:9.1f} µs  ({costs_us[-1] / costs_us[0]:.2f})", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("revision")
+    parser.add_argument("--only", nargs="+", choices=[*ROWS, "javascript"], default=[*ROWS, "javascript"])
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    revision, folder = beside.sources(options.revision, peers.BUILD)
+    sources = {"this checkout": ROOT, revision: folder}
+    for row in options.only:
+        if row == "javascript":
+            measure_javascript(sources)
+        else:
+            asyncio.run(measure(row, sources, options.rounds))
+
+
+if __name__ == "__main__":
+    main()
