@@ -197,11 +197,10 @@ class JobBatchTests(OutboxTestCase):
         self.addCleanup(self.connection.execute, f"DROP TABLE IF EXISTS {self.table}, {self.table}_failed")
         source = {"name": "jobs", "topic": self.table, "retry_s_max": 0.2}
         bridge = {"kind": "postgres", "dsn": self.postgres.dsn, "sources": [source]}
-        queues = [{"pattern": "small", "bytes_max": 50_000}]
-        self.node = self.enterContext(RelayServer({"bridges": [bridge], "queues": queues, **self.settings()}))
+        self.node = self.enterContext(RelayServer({"bridges": [bridge], **self.settings()}))
 
     def settings(self):
-        return {}
+        return {"store": {"realm_bytes_max": 100_000}}
 
     def count_writes(self):
         request = Request(f"{self.node.http_url}/metrics", headers={"Authorization": f"Bearer {self.node.api_key}"})
@@ -225,14 +224,14 @@ class JobBatchTests(OutboxTestCase):
         self.assertEqual(self.stored("jobs"), list(range(200)))
 
     def test_smaller_jobs_do_not_overtake_one_that_does_not_fit(self):
-        self.node.backend.enqueue("small", ["x" * 30_000])
-        self.enqueue("small", [1, "y" * 30_000, 2, 3])
+        self.node.backend.enqueue("small", ["x" * 60_000])
+        self.enqueue("small", [1, "y" * 60_000, 2, 3])
         wait_until(lambda: "waits for a retry" in self.node.log_tail, lambda: self.node.log_tail)
         self.assertEqual(self.stored("small")[1:], [1])
 
         self.node.backend.request("queue.purge", queue="small")
         self.wait_until_empty()
-        self.assertEqual(self.stored("small"), ["y" * 30_000, 2, 3])
+        self.assertEqual(self.stored("small"), ["y" * 60_000, 2, 3])
 
     def test_jobs_behind_an_invalid_one_need_no_retry(self):
         self.enqueue(
@@ -248,7 +247,8 @@ class RedisJobBatchTests(JobBatchTests):
 
     def settings(self):
         self.redis = self.enterContext(closing(RedisProcess())).start()
-        return {"store": {"kind": "redis"}, "redis": {"address": self.redis.address}}
+        queues = [{"pattern": "small", "bytes_max": 100_000}]
+        return {"store": {"kind": "redis"}, "redis": {"address": self.redis.address}, "queues": queues}
 
     def count_writes(self):
         return sum(int(self.redis.call("HGET", key, "sequence") or 0) for key in self.redis.call("KEYS", "*:state"))
