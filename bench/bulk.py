@@ -107,15 +107,17 @@ def publish_all(backend: Backend, names: list[str], value: object, **options: ob
 
 
 async def read_history(over_http: bool, stack: AsyncExitStack, source: Path, size: int) -> Side:
-    deployment, backend = start(stack, source)
+    history = {"kind": "durable", "messages_max": PUBLICATIONS, "bytes_max": 0}  # The revisions' defaults differ.
+    deployment, backend = start(stack, source, channels=[{"pattern": "**", "history": history}])
     publish_all(backend, ["durable.news"] * PUBLICATIONS, json.loads(records(size)))
 
     async def read_pages() -> None:
         page = {"next": 0}
         while "next" in page:
             page = backend.request("channel.history", channel="durable.news", after=page["next"], limit=1000)
+            assert page["first"] == 1
 
-    code = f"await client.history('durable.news', limit={PUBLICATIONS})"
+    code = f"assert len((await client.history('durable.news', limit={PUBLICATIONS})).events) == {PUBLICATIONS}"
     return deployment, read_pages if over_http else partial(run_client, source, deployment, code)
 
 
