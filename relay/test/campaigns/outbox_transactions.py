@@ -38,6 +38,8 @@ from relay.testing import RelayServer
 
 FAULTS = ("kill_reader", "restart_postgres", "fail_over")
 ROLLBACK_SHARE = 0.25
+STEPS = 5
+"""The number of consecutive jobs that each transaction adds to one queue. relay stores them together."""
 SECRET = "the secret of the outbox campaign, for both nodes"
 SIGNER = Backend(secret=SECRET)
 
@@ -92,6 +94,8 @@ class Writer:
                 outbox.push("note", number, user="offline", partition=partition)
                 for queue in ("kept", "cancellable"):
                     transaction.handles.append(outbox.enqueue(queue, number, track=True, partition=partition))
+                for step in range(STEPS):
+                    outbox.enqueue("steps", [number, step], partition=partition)
                 if transaction.cancels:
                     outbox.cancel_job(transaction.handles[1])
                 connection.execute("INSERT INTO committed VALUES (%s)", [number])
@@ -192,6 +196,8 @@ def find_faults(site):
         faults[f"missing {name}"] = len(expected - set(found))
         faults[f"unexpected {name}"] = len(set(found) - expected)
         faults[f"duplicated {name}"] = len(found) - len(set(found))
+    steps = sorted(list_values(node, queue="steps"), key=lambda job: job[0])
+    faults["wrong steps"] += steps != [[number, step] for number in sorted(committed) for step in range(STEPS)]
     faults["failed rows"] = len(query_column(site.postgres, "SELECT 1 FROM pg_tables WHERE tablename LIKE '%%failed'"))
 
     for node in site.nodes.values():
