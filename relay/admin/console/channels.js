@@ -87,7 +87,8 @@ class ChannelDetail extends Detail {
         editor.clear();
         draft.discard();
       }
-      return reply.repeated ? "The earlier attempt had published it." : onAllNodes(reply, `Published to ${several(reply.reached, "session")}.`);
+      if (reply.repeated) return "The earlier attempt had published it.";
+      return onAllNodes(reply, reply.offset ? `Published at offset ${reply.offset}.` : `Published to ${several(reply.reached, "session")}.`);
     };
     return h("form", { class: "say", submit: submitting(publish) }, editor.element, action("Publish", null, { needs: "publish" }));
   }

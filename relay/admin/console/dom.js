@@ -160,15 +160,16 @@ export const addressWith = (state) => `${location.hash.split("?")[0] || "#/overv
  * Change a page's state, and put it into the URL. An empty value is left out.
  * @param {URLSearchParams} state
  * @param {Record<string, string>} changes
+ * @param {object | null} [entryState] what to keep with the entry in the browser's history
  */
-export function share(state, changes) {
+export function share(state, changes, entryState = null) {
   for (const [name, value] of Object.entries(changes)) {
     if (value) state.set(name, value);
     else state.delete(name);
   }
   // `hashchange` fires later than the URL changes, so this could otherwise undo a navigation.
   if (location.hash !== shownAddress) return;
-  history.replaceState(null, "", addressWith(state));
+  history.replaceState(entryState, "", addressWith(state));
   settleAddress();
 }
 

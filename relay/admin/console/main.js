@@ -7,7 +7,7 @@
  * Browsers do not send the fragment (after #) to any server.
  */
 
-import { authEvents, may, Problem, realm, restoreLogin, signIn, signOut, signOuts, SITE_LOGIN, who } from "./api.js";
+import { authEvents, may, ownRealm, Problem, realm, restoreLogin, signIn, signOut, signOuts, SITE_LOGIN, who } from "./api.js";
 import { Application } from "./application.js";
 import { Banner } from "./banner.js";
 import { bridges } from "./bridges.js";
@@ -100,6 +100,8 @@ let shown = "";
 /** Says whose data the page has. */
 let scope = h("div");
 const source = h("span");
+/** The part of the URL that named the realm when the navigation was rendered. */
+let enteredSearch = "";
 
 /** Parse the URL into the page name, the selected item and the page's state. */
 function address() {
@@ -140,7 +142,8 @@ function go() {
 }
 
 function describeSurroundings() {
-  put(source, `${shown in ACROSS_REALMS ? `${ACROSS_REALMS[shown]} all realms. ` : ""}Served by ${describeNode()}.`);
+  const isAcrossRealms = shown in ACROSS_REALMS && !(shown === "realms" && ownRealm());
+  put(source, `${isAcrossRealms ? `${ACROSS_REALMS[shown]} all realms. ` : ""}Served by ${describeNode()}.`);
   hideUnused();
 }
 
@@ -187,7 +190,8 @@ function enter() {
   banner = new Banner();
   features = new Features(describeSurroundings);
   const wanted = new URLSearchParams(location.search).get("realm") ?? realm();
-  history.replaceState(null, "", addressIn(realm(), location.hash));
+  history.replaceState(history.state, "", addressIn(realm(), location.hash));
+  enteredSearch = location.search;
   scope = h("div", { class: "scope" }, realmChooser(), source);
   put(
     document.body,
@@ -333,3 +337,8 @@ authEvents.addEventListener("changed", enter);
 signOuts.addEventListener("message", () => SITE_LOGIN || void signOutHere());
 applyTheme();
 await start();
+
+// Back can lead to an address of an earlier login, in another realm. That fires no `hashchange`.
+addEventListener("popstate", () => page && location.search !== enteredSearch && enter());
+// A page that the browser has kept for Back still has its login and its data, even after "Sign out" on a later one.
+addEventListener("pageshow", ({ persisted }) => persisted && location.reload());

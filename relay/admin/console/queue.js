@@ -157,6 +157,7 @@ export class QueuePage extends Polled {
     const [queue] = (await ask("queue.list", { pattern: this.name, node: this.#onlyNode, limit: 1 })).queues;
     const consequences = [
       `${several(queue?.waiting ?? 0, "job")} will be deleted permanently, including any that consumers have not acknowledged yet.`,
+      "So will any that arrive before you confirm.",
       "Dead letters are not affected.",
     ];
     await confirm(`Purge ${this.name}?`, consequences, "Purge", { node: this.#onlyNode });

@@ -20,8 +20,12 @@ export function realmChooser() {
     const { realms } = await listRealms({ search, limit: 100 }).catch(() => ({ realms: [] })); // Any name can still be typed.
     put(known, h("option", { value: "*" }, "all realms"), ...realms.map(({ name }) => h("option", { value: name })));
   };
-  // An open item belongs to the previous realm, so only the page is kept.
-  const change = () => location.assign(addressIn(field.value.trim() || "default", /^#\/\w+/.exec(location.hash)?.[0] ?? ""));
+  const change = () => {
+    const chosen = field.value.trim() || "default";
+    field.value = realm(); // This page stays in its realm, and Back shows it again as it was left.
+    // An open item belongs to the previous realm, so only the page is kept.
+    location.assign(addressIn(chosen, /^#\/\w+/.exec(location.hash)?.[0] ?? ""));
+  };
   /** @type {HTMLInputElement} */
   const field = h("input", { id: "realm", value: realm(), list: known.id, dir: "auto", autocomplete: "off", spellcheck: "false", focus: suggest, input: suggest, change });
   return h("span", { class: "realm" }, h("label", { for: field.id }, "Realm"), field, known, h("a", { href: "#/realms" }, "List"));

@@ -197,7 +197,9 @@ class SessionDetail extends Detail {
       { wanted: "Reason sent to the client (optional)", node: session.node, realm: session.realm },
     );
     const reply = await send("session.end", { session: session.session, ...(text && { text }) });
-    return reply.sessions ? "The session was ended." : onAllNodes(reply, "The session is on none of the nodes that answered.");
+    if (reply.sessions) return "The session was ended.";
+    if (reply.missing?.length) throw new Problem("Its node may be among those that did not answer.", 0, "unknown");
+    return "The session had already ended.";
   }
 
   async refresh() {

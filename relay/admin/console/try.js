@@ -4,9 +4,10 @@
 /** @import {Procedure, Schema} from "./signature.js" */
 
 import { action, copyButton, onAllNodes, send, submitting } from "./actions.js";
-import { ask, inRealm, may, realm } from "./api.js";
+import { ask, inRealm, may, realm, who } from "./api.js";
 import { sampleRequest } from "./body.js";
 import { h, notify, put, share, update } from "./dom.js";
+import { Draft } from "./drafts.js";
 import { BodyEditor, nameIn } from "./editor.js";
 import { micros, several } from "./format.js";
 import { isJson } from "./json.js";
@@ -32,6 +33,8 @@ export class Try {
   /** @param {URLSearchParams} state */
   constructor(state) {
     this.state = state;
+    this.draft = new Draft("try");
+    this.#restoreState();
     const wanted = state.get("what") ?? "";
     /** @type {Kind} */
     this.kind = Object.hasOwn(KINDS, wanted) ? /** @type {Kind} */ (wanted) : "publish";
@@ -72,6 +75,23 @@ export class Try {
           h("div", { class: "actions" }, copyButton("Copy", () => this.code.textContent ?? ""), this.keyNote))),
       this.signature.element, this.subscription.element);
     this.#written();
+  }
+
+  /** Take the form from the draft, unless the URL has one that is not left over from an earlier login. */
+  #restoreState() {
+    const draft = this.draft.read();
+    const typedBy = history.state?.typedBy;
+    const isLeftOver = typedBy !== undefined && (typedBy !== who() || draft === undefined);
+    if (this.state.size && !isLeftOver) return;
+    for (const name of [...this.state.keys()]) this.state.delete(name);
+    for (const [name, value] of new URLSearchParams(draft)) this.state.set(name, value);
+    this.#share({});
+  }
+
+  /** @param {Record<string, string>} changes */
+  #share(changes) {
+    share(this.state, changes, { typedBy: who() });
+    if (this.state.size) this.draft.write(`${this.state}`);
   }
 
   close() {
@@ -152,12 +172,12 @@ export class Try {
     return text ? JSON.parse(text) : undefined;
   }
 
-  /** Put the form into the URL, which both keeps and shares it. */
+  /** Put the form into the draft, and into the URL, which shares it. */
   #changed() {
     this.#written();
     const { area, untouched, initial, format } = this.editor;
     if (area.value !== untouched || this.state.has("value")) this.state.set("value", area.value === untouched ? initial.value : area.value);
-    share(this.state, {
+    this.#share({
       what: this.kind, name: this.name.value, channel: "", user: "", session: "", queue: "", [this.target.value]: this.to.value,
       format: format.value === "auto" ? "" : format.value, metadata: this.metadata.value, retained: this.retained.checked ? "1" : "",
       language: this.language === "curl" ? "" : this.language,
@@ -194,6 +214,7 @@ export class Try {
     put(this.answer, h("h2", {}, "Response"), whole(kind === "call" ? reply : { body: reply }), h("p", { class: "about" }, `Round trip: ${took}`));
     if (kind === "call") return "The call has returned.";
     if (reply.repeated) return "The earlier attempt had sent it.";
-    return onAllNodes(reply, kind === "push" && reply.offset ? `Stored at offset ${reply.offset}.` : `Sent to ${several(reply.reached ?? 0, "session")}.`);
+    // With a history that the nodes share, `reached` counts only the sessions of one process.
+    return onAllNodes(reply, reply.offset ? `Stored at offset ${reply.offset}.` : `Sent to ${several(reply.reached ?? 0, "session")}.`);
   }
 }

@@ -9,8 +9,10 @@ import subprocess
 import sys
 import time
 
+from selenium.common.exceptions import WebDriverException
 from selenium.webdriver import ActionChains
 from selenium.webdriver.common.keys import Keys
+from selenium.webdriver.support.wait import WebDriverWait
 
 from relay.admin.auth import hash_of
 from relay.client.aio import connect
@@ -376,6 +378,36 @@ class RealmTests(FaultCase):
         self.start("queues")
         for realm in ("default", "acme"):
             self.operate("enqueue", realm=realm, queue=f"{realm}-jobs")
+
+    def choose_realm(self, name):
+        self.enter("#realm", Keys.CONTROL + "a", Keys.NULL, name, Keys.ENTER)
+        self.wait_for_arrival(name)
+
+    def wait_for_arrival(self, name):
+        """Wait for the page of a realm. A query can fail while the browser is between two pages."""
+        shown = "return [new URLSearchParams(location.search).get('realm') ?? 'default', window.realm?.value]"
+        wait = WebDriverWait(self.tab.driver, 60, poll_frequency=0.05, ignored_exceptions=[WebDriverException])
+        wait.until(lambda driver: driver.execute_script(shown) == [name, name])
+
+    def test_back_names_the_earlier_realm_and_each_realm_keeps_its_form(self):
+        self.open("try")
+        self.enter("#try-name", "orders.1")
+        self.choose_realm("acme")
+        self.assertEqual(self.value_of("#try-name"), "")
+        self.choose_realm("default")
+        self.assertEqual(self.value_of("#try-name"), "orders.1")
+        self.tab.driver.back()
+        self.wait_for_arrival("acme")
+
+    def test_back_shows_no_form_of_an_earlier_login(self):
+        self.open("try")
+        self.enter("#try-name", "orders.1", Keys.ENTER)
+        self.assertEqual(self.notice(), ("done", "Stored at offset 1."))
+        self.open("queues")
+        self.click("#sign-out")
+        self.enter_key(TENANT)
+        self.tab.driver.back()
+        self.assertEqual((self.value_of("#try-name"), self.run_script("return location.hash")), ("", "#/try"))
 
     def test_operator_chooses_a_realm_which_every_request_names(self):
         self.enter("#realm", Keys.CONTROL + "a", Keys.NULL, "acme", Keys.ENTER)
