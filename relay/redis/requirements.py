@@ -69,6 +69,7 @@ STORE: Final = (
     "SSCAN KEY 0",
     "ZCARD KEY",
     "ZCOUNT KEY 0 0",
+    "ZLEXCOUNT KEY - +",
     "ZRANGEBYLEX KEY - +",
     "ZREMRANGEBYSCORE KEY 0 0",
     "ZSCAN KEY 0",
