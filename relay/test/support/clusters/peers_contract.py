@@ -276,7 +276,7 @@ class PeersContract:
 
     async def test_trace_of_an_unacknowledged_publication_includes_its_peers(self):
         ann = await self.connect(1, "ann")
-        subscriber = TraceSubscriber(Follow(channel="room"), Caller(name="test"), self.core.hub)
+        subscriber = TraceSubscriber(Follow(channel="room"), Caller(name="test", realm=REALM), self.core.hub)
         MessageTracer(self.core.hub, Api(), self.core.clock.seconds).add_subscriber(subscriber)
         reported = subscriber.wait_for_traces().addCallback(lambda _: subscriber.traces[0].forwarded_count)
         ann.send(kinds.PUBLISH, "room", seq=0)
