@@ -35,7 +35,9 @@ class SiteLoginTests(EmbeddedCase):
 
     async def test_login_names_the_user_and_issues_no_key(self):
         self.assertEqual(await self.request(b"POST", "read/api/v1/login"), 200)
-        self.assertEqual(json.loads(self.body), {"key": "", "who": "ann (site login)", "may": ["read"]})
+        self.assertEqual(
+            json.loads(self.body), {"key": "", "who": "ann (site login)", "may": ["read"], "realm": "default"}
+        )
 
     async def test_login_gets_no_ticket(self):
         self.assertEqual(await self.request(b"POST", "operate/api/v1/ticket"), 403)
