@@ -140,7 +140,7 @@ class AllRealms:
 
     async def _ask_for_realm(self, api: Requester, queue: str, busy: bool) -> str:
         try:
-            reply = await api.request("queue.next_realm", queue=queue, busy=busy, wait_s=self._wait_s)
+            reply = await api.request("queue.turn", queue=queue, busy=busy, wait_s=self._wait_s)
         except RelayError as error:
             if not error.temporary and error.outcome != "unknown":
                 raise

@@ -252,7 +252,7 @@ RUN_JOB: Final = Operation(
     nodes="one",
 )
 NEXT_REALM: Final = Operation(
-    name="queue.next_realm",
+    name="queue.turn",
     about="Wait until a queue has a ready job in any realm, and name the realms in turn, as a `Worker` needs.",
     request=AskNextRealm,
     reply=NextRealm,

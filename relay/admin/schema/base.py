@@ -71,7 +71,7 @@ NOUNS_ACROSS_REALMS: Final = frozenset(
 ) | frozenset(("session", "turn", "webhook"))
 NAMES_ACROSS_REALMS: Final = frozenset(
     ("kv.elections", "kv.groups", "kv.leases", "kv.list", "kv.show", "realm.list", "token.check", "token.revoke")
-) | frozenset(("queue.next_realm", "tunnel.close", "tunnel.list"))
+) | frozenset(("queue.turn", "tunnel.close", "tunnel.list"))
 """The operations that can act in all realms at once, by their first word and by their whole name."""
 
 

@@ -1,6 +1,6 @@
 """Tells the workers that serve a queue in all realms in which realm a job is ready.
 
-    worker ── queue.next_realm ─▶ any process ── "watch", each second ─▶ every leader ─▶ a scout on each queue with jobs
+    worker ── queue.turn ───────▶ any process ── "watch", each second ─▶ every leader ─▶ a scout on each queue with jobs
                                   ready realms ◀── the changes at once, and all of them after each "watch" ──┘
 
 The worker then takes one job as an ordinary consumer in that realm. A realm leaves the line when it is handed out, and

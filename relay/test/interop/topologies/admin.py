@@ -148,7 +148,7 @@ async def realm_with_a_ready_job_is_found_anywhere(fleet):
     await fleet.a.api("enqueue", queue="jobs.tenants", realm=realm)
     for endpoint in fleet.endpoints:
         await until_response(
-            lambda endpoint=endpoint: endpoint.api("queue.next_realm", queue="jobs.tenants"),
+            lambda endpoint=endpoint: endpoint.api("queue.turn", queue="jobs.tenants"),
             lambda reply: reply["ready_realm"] == realm,
         )
 

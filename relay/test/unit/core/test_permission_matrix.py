@@ -609,7 +609,7 @@ FILTERS_ITS_OUTPUT = {"trace"}
 """These accept any name, and leave out what the key may not see."""
 NEEDS_A_WHOLE_NODE = {"channel.follow"}
 """``test_channel_follow`` checks the names of these."""
-NEEDS_ALL_REALMS = {"queue.next_realm"}
+NEEDS_ALL_REALMS = {"queue.turn"}
 """``test_ready_realms`` checks the names of these."""
 
 

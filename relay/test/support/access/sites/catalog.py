@@ -69,7 +69,7 @@ OPERATIONS = {
     **_each("queue.cancel queue.run", _named("operate", queue=NAME, offset=1)),
     "queue.withdraw": _named("publish", queue=NAME, offset=1, cancel_key="a key that no job of this queue has"),
     **_each("job.status job.cancel", _named("publish", handle=f"relay_{'A' * 43}:1:{NAME}")),
-    "queue.next_realm": _named("publish", queue=NAME, busy=True),
+    "queue.turn": _named("publish", queue=NAME, busy=True),
     "room.create": _named("publish", room=NAME),
     "room.call": _named("publish", room=NAME, method=ABSENT),
     **_each("room.reload room.close", _named("operate", room=NAME)),
@@ -118,7 +118,7 @@ def spans_realms(operation):
     """Return whether an operation can act in all realms at once (authentication.md, "The realm of a request")."""
     if operation.startswith("kv."):
         return operation not in ("kv.documents", "kv.document", "kv.save")
-    if operation in ("token.revoke", "token.check", "tunnel.list", "tunnel.close", "realm.list", "queue.next_realm"):
+    if operation in ("token.revoke", "token.check", "tunnel.list", "tunnel.close", "realm.list", "queue.turn"):
         return True
     subjects = ("session.", "webhook.", "bridge.", "direct.", "turn.", "node.")
     return operation.startswith(subjects) or OPERATIONS[operation].is_node_wide

@@ -142,7 +142,7 @@ class Rights:
             return False
         if rule.is_node_wide and realm not in ("*", "default") and not operator.may_name_any_realm:
             return False
-        if operation == "queue.next_realm" and not (realm == "*" and operator.may_name_any_realm):
+        if operation == "queue.turn" and not (realm == "*" and operator.may_name_any_realm):
             return False
         if self._is_confined and any(need.startswith(SHARED_BY_REALMS) for _, need in rule.session_needs):
             return False

@@ -20,7 +20,7 @@ class ReadyRealmsCase(JobCase):
         self.keep_line()
 
     def keep_line(self):
-        self.execute("queue.next_realm", busy=True)
+        self.execute("queue.turn", busy=True)
 
     def pass_time(self, seconds):
         for _ in range(seconds):
@@ -28,7 +28,7 @@ class ReadyRealmsCase(JobCase):
             self.keep_line()
 
     def next_realm(self):
-        request = self.start("queue.next_realm", wait_s=0.001)
+        request = self.start("queue.turn", wait_s=0.001)
         self.core.clock.advance(0.001)
         return self.successResultOf(request).ready_realm
 
@@ -63,13 +63,13 @@ class TurnTests(ReadyRealmsCase):
         self.assertEqual(self.next_realm(), "b")
 
     def test_waiting_request_is_answered_at_once(self):
-        request = self.start("queue.next_realm")
+        request = self.start("queue.turn")
         self.enqueue(realm="a")
         self.assertEqual(self.successResultOf(request).ready_realm, "a")
 
     def test_jobs_from_before_the_first_request_are_found(self):
         self.enqueue(realm="a", queue="mails")
-        self.assertEqual(self.execute("queue.next_realm", queue="mails").ready_realm, "a")
+        self.assertEqual(self.execute("queue.turn", queue="mails").ready_realm, "a")
 
     def test_realm_returns_if_its_worker_never_comes(self):
         self.enqueue(realm="a")
@@ -152,19 +152,19 @@ class CostTests(ReadyRealmsCase):
 
     def test_names_are_limited(self):
         self.patch(ready_realms, "NAMES_MAX", 1)
-        self.failure_of(LimitExceeded, "queue.next_realm", queue="mails")
+        self.failure_of(LimitExceeded, "queue.turn", queue="mails")
 
 
 class AccessTests(ReadyRealmsCase):
     def test_reserved_queue_is_refused(self):
-        self.failure_of(Denied, "queue.next_realm", queue="$inbox.ann")
+        self.failure_of(Denied, "queue.turn", queue="$inbox.ann")
 
     def test_queue_must_be_among_the_keys_names(self):
         self.caller = caller_for("app", ApiKey(name="app", hash="", realm="*", names=("mails",)), b"")
-        self.execute("queue.next_realm", queue="mails", busy=True)
-        self.failure_of(Denied, "queue.next_realm")
+        self.execute("queue.turn", queue="mails", busy=True)
+        self.failure_of(Denied, "queue.turn")
 
     def test_key_must_be_for_all_realms(self):
         for realm in ("a", "default", ""):
             self.caller = Caller(name="app", realm=realm, permissions=frozenset({"publish"}))
-            self.failure_of(Denied, "queue.next_realm")
+            self.failure_of(Denied, "queue.turn")
