@@ -10,7 +10,7 @@ from twisted.logger import Logger, LoggingFile, STDLibLogObserver, capturedLogs
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.hosting.error_log import ErrorKind, ErrorLog
+from relay.hosting.error_log import TRACEBACKS_PER_S_MAX, ErrorKind, ErrorLog
 from relay.hosting.error_records import without_forwarding
 from relay.hosting.masked_exceptions import RELATED_EXCEPTIONS_MAX
 
@@ -87,11 +87,12 @@ class RecordTests(ReportCase):
         self.log.record("shop", ErrorKind.HANDLER, "orders.buy", raised(ValueError()))
         self.assertEqual(self.tracker.records, [])
 
-    def test_text_of_a_repeat_is_not_masked_unless_it_is_read(self):
-        self.report(raised(ValueError("first")))
+    def test_frequent_repeat_masks_only_what_the_error_log_shows_of_it(self):
+        for _ in range(TRACEBACKS_PER_S_MAX + 1):
+            self.report(raised(ValueError("earlier")))
         self.masked.clear()
-        self.report(raised(ValueError("second")))
-        self.assertEqual(self.masked, ["orders.buy"])
+        self.report(raised(ValueError("latest")))
+        self.assertEqual(self.masked, ["ValueError: latest", "orders.buy"])
 
     def test_broken_handler_is_logged_once(self):
         self.tracker.addFilter(lambda record: 1 / 0)
