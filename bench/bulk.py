@@ -13,20 +13,16 @@ import asyncio
 import itertools
 import json
 import subprocess
-import sys
-from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-import attrs
 import beside
-import deployments
 import last_values
-import peers
-from deployments import Deployment
-from last_values import BODY, LOAD_S_MAX, ROOT, Round, put_all
+from bulk_rows import Row, Side, measure, run_client, start
+from last_values import BODY, LOAD_S_MAX, ROOT, put_all
+from peers import BUILD
 
 from relay.backend import Backend, Outbox
 from relay.test.support.polling import wait_until
@@ -36,14 +32,6 @@ VALUE: Final = json.loads(BODY)
 PUBLICATIONS: Final = 2000
 PATTERNS: Final = [".".join(parts) for parts in itertools.product(["plain"], "a*", "b*", "c*", ["*.*", "**"])]
 """Each matches all values, but has a log of its own."""
-CLIENT: Final = """
-import asyncio, sys
-from relay.client.aio import connect
-async def main():
-    async with await connect(sys.argv[1]) as client:
-        {code}
-asyncio.run(main())
-"""
 CONVERT_BYTES: Final = """
     const form = await import(process.argv[1]), bytes = new Uint8Array(+process.argv[2]).map((_, index) => index);
     const convert = () => form.valueOf(form.decodeMessage(form.encodeMessage({kind: "push", ...form.bodyOf(bytes)})));
@@ -52,20 +40,6 @@ CONVERT_BYTES: Final = """
     const { user, system } = process.cpuUsage(before);
     console.log((user + system) / count);
 """
-
-Side = tuple[Deployment, Round]
-Prepare = Callable[[AsyncExitStack, Path, int], Awaitable[Side]]
-"""Starts and fills the servers of a checkout, for one size of a row."""
-
-
-def start(stack: AsyncExitStack, source: Path, on: str = "single", **sections: object) -> tuple[Deployment, Backend]:
-    stores = stack.enter_context(deployments.redis_server()).servers if on == "redis" else []
-    sections["api"] = {"this_machine": "operate"}
-    for redis in stores:
-        sections |= {"store": {"kind": "redis"}, "redis": {"address": redis.addresses["tcp"].replace("//", "")}}
-    nodes = deployments.relay(3 if on == "cluster" else 1, production=False, source=source, **sections)
-    deployment = attrs.evolve(stack.enter_context(nodes), stores=stores)
-    return deployment, Backend(deployment.servers[0].addresses["http"], timeout_s=LOAD_S_MAX)
 
 
 async def drain_outbox(kinds: str, stack: AsyncExitStack, source: Path, count: int, on: str = "single") -> Side:
@@ -93,12 +67,6 @@ async def drain_outbox(kinds: str, stack: AsyncExitStack, source: Path, count: i
 
 def records(size: int) -> bytes:
     return json.dumps([{"id": number, "name": "x" * 70} for number in range(size // 92)]).encode()
-
-
-async def run_client(source: Path, deployment: Deployment, code: str) -> None:
-    """Run a line of code with the checkout's own client, since a newer one may refuse its node."""
-    command = [sys.executable, "-c", CLIENT.format(code=code), deployment.servers[-1].addresses["tcp"]]
-    await asyncio.to_thread(subprocess.run, command, cwd=source, check=True)
 
 
 def publish_all(backend: Backend, names: list[str], value: object, **options: object) -> None:
@@ -163,31 +131,32 @@ async def watch(stack: AsyncExitStack, count: int, body: bytes) -> Side:
     return nats, partial(last_values.once, last_values.load_watch, nats, count)
 
 
-ROWS: Final[dict[str, tuple[Prepare, str, tuple[int, int]]]] = {
-    "outbox-jobs": (partial(drain_outbox, "j"), "rows", (100, 2000)),
-    "outbox-jobs-cluster": (partial(drain_outbox, "j", on="cluster"), "rows", (100, 2000)),
-    "outbox-values": (partial(drain_outbox, "v"), "rows", (100, 2000)),
-    "outbox-alternating": (partial(drain_outbox, "hj"), "rows", (100, 2000)),
-    "history": (partial(read_history, False), "bytes", (100, 10_000)),
-    "history-http": (partial(read_history, True), "bytes", (100, 10_000)),
-    "two-readers": (partial(read_values, "halves", "single"), "values", (1000, 100_000)),
-    "retained-list": (partial(read_values, "list", "single"), "values", (1000, 100_000)),
-    "later-view": (partial(read_values, "later view", "single"), "values", (1000, 100_000)),
-    "first-view-redis": (partial(read_values, "first view", "redis"), "values", (1000, 50_000)),
-    "batch": (enqueue, "jobs at once", (10, 500)),
+def outbox_row(kinds: str, on: str = "single") -> Row:
+    return Row(partial(drain_outbox, kinds, on=on), "rows", (100, 2000))
+
+
+def history_row(over_http: bool) -> Row:
+    peers = {"NATS": lambda stack, size: watch(stack, PUBLICATIONS, records(size))}
+    return Row(partial(read_history, over_http), "bytes", (100, 10_000), PUBLICATIONS, peers)
+
+
+def values_row(how: str, on: str = "single", count_max: int = 100_000) -> Row:
+    return Row(partial(read_values, how, on), "values", (1000, count_max), peers={"NATS": partial(watch, body=BODY)})
+
+
+ROWS: Final = {
+    "outbox-jobs": outbox_row("j"),
+    "outbox-jobs-cluster": outbox_row("j", "cluster"),
+    "outbox-values": outbox_row("v"),
+    "outbox-alternating": outbox_row("hj"),
+    "history": history_row(over_http=False),
+    "history-http": history_row(over_http=True),
+    "two-readers": values_row("halves"),
+    "retained-list": values_row("list"),
+    "later-view": values_row("later view"),
+    "first-view-redis": values_row("first view", "redis", 50_000),
+    "batch": Row(enqueue, "jobs at once", (10, 500), PUBLICATIONS),
 }
-"""Each row's set-up, the unit of its sizes, and those sizes."""
-
-
-async def measure(row: str, sources: dict[str, Path], rounds: int) -> None:
-    prepare, unit, sizes = ROWS[row]
-    for size in sizes:
-        count = size if unit in ("rows", "values") else PUBLICATIONS
-        async with AsyncExitStack() as stack:
-            sides = {name: await prepare(stack, source, size) for name, source in sources.items()}
-            if unit in ("bytes", "values"):
-                sides["NATS"] = await watch(stack, count, records(size) if unit == "bytes" else BODY)
-            await last_values.compare(f"{row}, {size} {unit}", sides, rounds, count)
 
 
 def measure_javascript(sources: dict[str, Path]) -> None:
@@ -207,13 +176,13 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=[*ROWS, "javascript"], default=[*ROWS, "javascript"])
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    revision, folder = beside.sources(options.revision, peers.BUILD)
+    revision, folder = beside.sources(options.revision, BUILD)
     sources = {"this checkout": ROOT, revision: folder}
     for row in options.only:
         if row == "javascript":
             measure_javascript(sources)
         else:
-            asyncio.run(measure(row, sources, options.rounds))
+            asyncio.run(measure(row, ROWS[row], sources, options.rounds))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,79 @@
+"""What the rows of ``bulk.py`` share: their description, their servers, and how one is measured."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Final
+
+import attrs
+import deployments
+import last_values
+from deployments import Deployment
+from last_values import LOAD_S_MAX, ROOT, Round
+
+from relay.backend import Backend
+
+CLIENT: Final = """
+import asyncio, sys
+from relay.client.aio import connect
+async def main():
+    async with await connect(sys.argv[1]) as client:
+        {code}
+asyncio.run(main())
+"""
+
+Side = tuple[Deployment, Round]
+Prepare = Callable[[AsyncExitStack, Path, int], Awaitable[Side]]
+"""Starts and fills the servers of a checkout, for one size of a row."""
+
+
+@attrs.frozen
+class Row:
+    """A workload, with a small and a large size.
+
+    Attributes:
+        unit: What the sizes count.
+        count: The number of operations in a round, unless that is the size.
+        peers: Like ``prepare``, by the name of another server.
+        is_new: Whether only this checkout is measured, because 1.1.0 lacks the feature.
+    """
+
+    prepare: Prepare
+    unit: str
+    sizes: tuple[int, int]
+    count: int | None = None
+    peers: dict[str, Callable[[AsyncExitStack, int], Awaitable[Side]]] = attrs.field(factory=dict)
+    is_new: bool = False
+
+
+def start(stack: AsyncExitStack, source: Path, on: str = "single", **sections: object) -> tuple[Deployment, Backend]:
+    stores = stack.enter_context(deployments.redis_server()).servers if on == "redis" else []
+    sections["api"] = {"this_machine": "operate"}
+    for redis in stores:
+        sections |= {"store": {"kind": "redis"}, "redis": {"address": redis.addresses["tcp"].replace("//", "")}}
+    nodes = deployments.relay(3 if on == "cluster" else 1, production=False, source=source, **sections)
+    deployment = attrs.evolve(stack.enter_context(nodes), stores=stores)
+    return deployment, Backend(deployment.servers[0].addresses["http"], timeout_s=LOAD_S_MAX)
+
+
+async def run_client(source: Path, deployment: Deployment, code: str) -> None:
+    """Run a line of code with the checkout's own client, since a newer one may refuse its node."""
+    command = [sys.executable, "-c", CLIENT.format(code=code), deployment.servers[-1].addresses["tcp"]]
+    await asyncio.to_thread(subprocess.run, command, cwd=source, check=True)
+
+
+async def measure(name: str, row: Row, sources: dict[str, Path], rounds: int) -> None:
+    for size in row.sizes:
+        async with AsyncExitStack() as stack:
+            sides = {}
+            for label, source in sources.items():
+                if source == ROOT or not row.is_new:
+                    sides[label] = await row.prepare(stack, source, size)
+            for label, prepare in row.peers.items():
+                sides[label] = await prepare(stack, size)
+            await last_values.compare(f"{name}, {size} {row.unit}", sides, rounds, row.count or size)
