@@ -50,8 +50,7 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
     This also reads certificates, imports plugins and rooms, and tests directories and ports. Some problems, such as a
     port in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
     If the application uses pydantic, the plugins' routes() are called, to check their models.
-    Except with --for-reload, it also prints the default limits that apply to durable histories, and the retired
-    settings that you can delete, as information.
+    Except with --for-reload, it also prints the retired settings that you can delete, as information.
 
     With --connect, it logs in to Redis, PostgreSQL and brokers, and checks the versions and permissions that the
     configuration needs of the first two. It also connects to the URLs of hooks, webhooks and key sets, but sends no
