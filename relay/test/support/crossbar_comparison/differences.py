@@ -1,13 +1,15 @@
 """Finds where two transcripts differ, and checks that against the table in the manual."""
 
 import json
-import re
+import tomllib
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from relay.test.support.paths import DATA, DOCS
 
 TABLE = DOCS / "reference" / "crossbar-differences.md"
+PATTERNS = DATA / "crossbar_differences.toml"
+"""For each case in the table, the parts of the transcript that may differ."""
 RECORDING = DATA / "crossbar_transcript.json"
 """Crossbar's transcript, for the tests that run without it."""
 ABSENT = "<absent>"
@@ -34,9 +36,16 @@ def find_differences(crossbar, relay, path=""):
 
 
 def listed_patterns():
-    """Return the patterns in the last column of the manual's table."""
-    rows = [line for line in TABLE.read_text().splitlines() if line.startswith("|")]
-    return [pattern for row in rows for pattern in re.findall(r"`([^`]+)`", row.split("|")[-2])]
+    """Return the patterns of the cases that the manual lists and does not mark as untested.
+
+    Raises:
+        KeyError: If such a case is missing from ``PATTERNS``.
+    """
+    rows = [line for line in TABLE.read_text("utf-8").splitlines() if line.startswith("| ")]
+    cases = [row.split("|")[1].strip() for row in rows]
+    tested_cases = [case for case in cases if case != "Case" and not case.endswith("†")]
+    patterns = tomllib.loads(PATTERNS.read_text("utf-8"))
+    return [pattern for case in tested_cases for pattern in patterns[case]]
 
 
 def find_problems(crossbar, relay, patterns):
