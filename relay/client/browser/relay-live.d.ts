@@ -3,7 +3,7 @@ import type { Client } from "./relay.js";
 /**
  * The state of a live query. The status is `loading` until the first result, `live` while every change will be shown,
  * and `stale` while one could be missed, or is known to wait in the outbox. `error` says why the latest load failed, or
- * why a channel is not heard.
+ * why the subscription to a channel has failed.
  */
 export type LiveState<T> =
   | { readonly status: "loading"; readonly value: undefined; readonly error: Error | undefined }
