@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import io
 import json
-import math
 import re
 import select
 import shutil
@@ -26,9 +25,8 @@ from relay.config.loader import load as config_load
 from relay.errors import ConfigError, Denied, RelayError, Unavailable
 from relay.node.checks.config import problems
 from relay.test.support.paths import EXAMPLES
-from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
-from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.cluster_processes import ClusterProcesses, wait_for_balanced_leaders
 from relay.test.support.servers.server_process import ServerProcess
 from relay.test.tools import handover
 from relay.util.ports import free_port
@@ -215,16 +213,8 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual([node["node"] for node in view["nodes"] if node["leads"]], [str(leader)])
         self.assertEqual([node["up"] for node in view["nodes"]], [True, True, True, False])
 
-    def is_leadership_balanced(self) -> bool:
-        for node in (1, 2, 3):
-            metrics = self.processes.nodes[node].metrics()
-            leading = [value for name, value in metrics.items() if name.startswith("relay_cluster_group_leading{")]
-            if sum(leading) > math.ceil(len(leading) / 3):
-                return False
-        return True
-
     def check_group(self) -> None:
-        wait_until(self.is_leadership_balanced, "the new cluster to balance its leaders")
+        wait_for_balanced_leaders(*(self.processes.nodes[node] for node in (1, 2, 3)))
         leader = asyncio.run(self.processes.leader(1, 2, 3))
         views = [json.loads(line) for line in self.run_raft("status", "--json", node=0).splitlines()]
         self.assertEqual([view["node"] for view in views], [1, 2, 3])

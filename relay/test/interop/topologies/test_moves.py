@@ -32,7 +32,7 @@ from relay.test.interop.topologies.stored_kinds import (
 from relay.test.support.polling import until
 from relay.test.support.servers import forking
 from relay.test.support.servers.broker_process import MosquittoProcess
-from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.cluster_processes import ClusterProcesses, wait_for_balanced_leaders
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess
 
@@ -71,8 +71,10 @@ class Site:
     def use_after_backup(self):
         self._for_each(self._kinds, "before_loss", "after the backup")
 
-    def check(self, step, node):
+    def check(self, step, node, cluster=None):
         wait_until_ready(node)
+        if cluster is not None:
+            wait_for_balanced_leaders(*cluster.nodes.values())
         self.node = node
         self._for_each(self._kinds, "check", f"after {step}")
         self._case.assertNotIn("Traceback", node.log)
@@ -154,7 +156,7 @@ class MoveTests(SynchronousTestCase):
             cluster.nodes[2].config["data"] = site.node.config["data"]
             start(*cluster.nodes.values())
             wait_until_ready(*cluster.nodes.values())
-            site.check(TO_CLUSTER, cluster.nodes[2])
+            site.check(TO_CLUSTER, cluster.nodes[2], cluster)
             site.publishing_node = cluster.nodes[1]
             site.write(CLUSTER_KINDS)
             site.back_up("cluster", "backup", backup, "--url", cluster.url(3))
@@ -163,13 +165,13 @@ class MoveTests(SynchronousTestCase):
         backup_of_one_group = other.folder / "one-group.backup"
         with closing(ClusterProcesses(**self.settings, cluster={"data_groups": 1})) as cluster:
             self.restore(backup, cluster, group_count=1)
-            site.check(CLUSTER_BACKUP, cluster.nodes[3])
+            site.check(CLUSTER_BACKUP, cluster.nodes[3], cluster)
             site.back_up("cluster", "backup", backup_of_one_group, "--url", cluster.url(2))
             site.use_after_backup()
 
         with closing(ClusterProcesses(**self.settings)) as cluster:
             self.restore(backup_of_one_group, cluster, group_count=3)
-            site.check(CLUSTER_BACKUP, cluster.nodes[3])
+            site.check(CLUSTER_BACKUP, cluster.nodes[3], cluster)
 
     def restore(self, backup, cluster, group_count):
         run_command("cluster", "restore", backup, cluster.nodes[3].config["data"])

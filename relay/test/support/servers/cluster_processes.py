@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import sys
 import tempfile
 import time
@@ -14,6 +15,7 @@ from typing import Any
 from relay.cli.raft_run import Reply, call_raft
 from relay.client.aio import Client, connect
 from relay.errors import RelayError, Unavailable
+from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.util.ports import free_port
 
@@ -90,6 +92,19 @@ async def _has_leader(client: Client, channel: str) -> bool:
     except Unavailable:
         return False
     return True
+
+
+def wait_for_balanced_leaders(*voters: NodeProcess) -> None:
+    """Wait until a new cluster has no reason to transfer a leadership, which can fail a request that is under way."""
+
+    def is_balanced() -> bool:
+        prefix = "relay_cluster_group_leading{"
+        leading = [[value for name, value in node.metrics().items() if name.startswith(prefix)] for node in voters]
+        group_count = max(map(len, leading))
+        led_counts = [sum(values) for values in leading]
+        return sum(led_counts) == group_count and max(led_counts) <= math.ceil(group_count / len(voters))
+
+    wait_until(is_balanced, "the cluster to balance its leaders", timeout_s=LEADER_S, interval_s=0.2)
 
 
 @contextlib.contextmanager
