@@ -312,7 +312,7 @@ class QueuePut(msgspec.Struct):
     are over their limits. ``queue_bytes_max`` still applies to the whole message.
     """
     follows: str = ""
-    """The ``key`` of a message that this one must not overtake, or "".
+    """The ``job_reference`` of a message that this one must not overtake, or "".
 
     The request fails with ``Conflict`` unless it comes directly behind that message, in one atomic write, and that
     message is accepted. The store therefore has nothing to remember, and a crash cannot keep only the later one.
@@ -320,11 +320,17 @@ class QueuePut(msgspec.Struct):
 
     def reject_unless_behind(self, previous: QueuePut | None) -> bool:
         """Reject this record, which has ``follows``, unless ``previous`` is that message. Return whether it did."""
-        expected = self.realm, self.queue, self.follows, None
-        if previous is not None and (previous.realm, previous.queue, previous.key, previous.error) == expected:
-            return False
+        if previous is not None and previous.error is None:
+            reference = job_reference(previous.queue, previous.key)
+            if (previous.realm, reference) == (self.realm, self.follows):
+                return False
         self.error = Conflict(OVERTAKING)
         return True
+
+
+def job_reference(queue: str, key: str) -> str:
+    """Identify a message of a realm by its queue and its idempotency key."""
+    return f"{key}\n{queue}"  # The key comes first, because its stored form has a prefix.
 
 
 def without_overtaking(puts: Sequence[QueuePut]) -> list[QueuePut]:

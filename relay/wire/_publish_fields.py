@@ -5,7 +5,7 @@ from typing import Final
 FOLLOWS: Final = 143
 """Store the publication only if the previous one in the store's batch does not have to be retried.
 
-In a push to a queue, the value is the idempotency key of the previous job.
+In a push to a queue, the value is the ``job_reference`` of the previous job.
 """
 FROM_BROKER: Final = 144
 """The publication comes from a broker, which may be unable to wait or to send it again.

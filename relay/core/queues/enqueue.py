@@ -61,7 +61,7 @@ def inbox_of(user: str) -> str:
 
 
 def scoped_keys(session: Session, message: Message) -> tuple[str, str]:
-    """Return the stored forms of a push's idempotency key, and of the key of the push that it follows. Each may be "".
+    """Return the stored forms of a push's idempotency key, and of its reference to an earlier one. Each may be "".
 
     Keys are scoped to the user, and shared by that user's sessions.
     """

@@ -186,8 +186,8 @@ class FullStoreTests(SynchronousTestCase):
             wait_until(lambda: read_history(node, "news") == bodies, lambda: node.log_tail)
 
 
-class JobBatchTests(OutboxTestCase):
-    """Consecutive jobs for one queue share a write. The node has its own table, and reads it in large batches."""
+class JobBatchMixin:
+    """Consecutive jobs share a write. The node has its own table, and reads it in large batches."""
 
     table = "job_outbox"
 
@@ -233,6 +233,18 @@ class JobBatchTests(OutboxTestCase):
         self.wait_until_empty()
         self.assertEqual(self.stored("small"), ["y" * 60_000, 2, 3])
 
+    def test_jobs_for_other_queues_do_not_overtake_one_that_waits(self):
+        self.node.backend.enqueue("small", ["x" * 60_000])
+        with self.connection.transaction():
+            for queue, body in (("jobs", 1), ("small", "y" * 60_000), ("jobs", 2)):
+                self.outbox.enqueue(queue, [body], partition=1)
+        wait_until(lambda: "waits for a retry" in self.node.log_tail, lambda: self.node.log_tail)
+        self.assertEqual(self.stored("jobs"), [1])
+
+        self.node.backend.request("queue.purge", queue="small")
+        self.wait_until_empty()
+        self.assertEqual(self.stored("jobs"), [1, 2])
+
     def test_jobs_behind_an_invalid_one_need_no_retry(self):
         self.enqueue(
             "jobs", range(6), {1: {"delay_s": 10**9}, 2: {"idempotency_key": "k"}, 3: {"idempotency_key": "k"}}
@@ -242,7 +254,18 @@ class JobBatchTests(OutboxTestCase):
         self.assertNotIn("waits for a retry", self.node.log)
 
 
-class RedisJobBatchTests(JobBatchTests):
+class JobBatchTests(JobBatchMixin, OutboxTestCase):
+    def test_jobs_for_different_queues_share_writes(self):
+        before = self.count_writes()
+        with self.connection.transaction():
+            for number in range(200):
+                self.outbox.enqueue(f"jobs.{number % 2}", [number])
+        self.wait_until_empty()
+        self.assertIn(self.count_writes() - before, range(1, 40))
+        self.assertEqual(self.stored("jobs.1"), list(range(1, 200, 2)))
+
+
+class RedisJobBatchTests(JobBatchMixin, OutboxTestCase):
     """The jobs take the way through the queue's leader, as in a cluster."""
 
     def settings(self):

@@ -9,7 +9,17 @@ from zope.interface.verify import verifyObject
 from relay.errors import Conflict, Full, NotFound
 from relay.interfaces import IPresence, IQueueStore
 from relay.interfaces.last_runs import CORRECTED_S, describe_run, key_of_run
-from relay.interfaces.records import ACKED, DEAD, PRIORITY_DEFAULT, REMOVED, RETRY, REVIVED, QueueSettlement, QueueState
+from relay.interfaces.records import (
+    ACKED,
+    DEAD,
+    PRIORITY_DEFAULT,
+    REMOVED,
+    RETRY,
+    REVIVED,
+    QueueSettlement,
+    QueueState,
+    job_reference,
+)
 from relay.store.quota import OVERHEAD_BYTES
 from relay.test.support.models.store_contract import ODD_FRAMES, Contract
 
@@ -30,14 +40,17 @@ class QueueContract(Contract):
                 puts = [put for put in batch if (put.realm, put.queue) == (realm, queue)]
                 self.assertEqual([put.number for put in puts], list(range(1, len(puts) + 1)))
 
+    def reference(self, key: str) -> str:
+        return job_reference(self.message().queue, key)
+
     async def test_messages_that_follow_a_refused_one_are_not_stored(self) -> None:
         store = self.store()
         batch = [
             self.message(key="a"),
-            self.message(key="b", follows="a"),
-            self.message(key="c", follows="b", queue_bytes_max=1),
-            self.message(key="a", follows="c"),
-            self.message(key="d", follows="a"),
+            self.message(key="b", follows=self.reference("a")),
+            self.message(key="c", follows=self.reference("b"), queue_bytes_max=1),
+            self.message(key="a", follows=self.reference("c")),
+            self.message(key="d", follows=self.reference("a")),
             self.message(key="independent"),
         ]
         await self.ask(store, store.queues.put, batch)
@@ -47,7 +60,7 @@ class QueueContract(Contract):
     async def test_message_is_stored_only_directly_behind_the_one_that_it_follows(self) -> None:
         store = self.store()
         for earlier in ([], [self.message(key="other")], [self.message(queue="other", key="a")]):
-            follower = self.message(key="b", follows="a")
+            follower = self.message(key="b", follows=self.reference("a"))
             await self.ask(store, store.queues.put, [*earlier, follower])
             self.assertIsInstance(follower.error, Conflict)
 
@@ -55,7 +68,7 @@ class QueueContract(Contract):
         store = self.store()
         first, repeated = (self.message(key="a", key_until_ms=self.now_ms + 10**6) for _ in range(2))
         await self.put(store, first)
-        self.assertEqual(await self.put(store, repeated, self.message(key="b", follows="a")), [1, 2])
+        self.assertEqual(await self.put(store, repeated, self.message(key="b", follows=self.reference("a"))), [1, 2])
 
     async def test_fields_round_trip(self) -> None:
         store = self.store()

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cluster.slots import batching
 from relay.config.store import Store
 from relay.errors import Full
-from relay.interfaces.records import QueuePut, Retention
+from relay.interfaces.records import QueuePut, Retention, job_reference
 from relay.store.sqlite import free_space
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
@@ -64,7 +64,7 @@ class SpaceTests(SynchronousTestCase):
         """Store jobs that follow each other, and return their numbers. ``second`` has further fields for that job."""
         batch = [QueuePut("r", "jobs", frame, NOW_MS, key=f"k{index}") for index, frame in enumerate(frames)]
         for previous, put in pairwise(batch):
-            put.follows = previous.key
+            put.follows = job_reference(previous.queue, previous.key)
         batch[1] = replace(batch[1], **second)
         results = []
         self.cluster.nodes[1].queues.put(batch, results.extend)
