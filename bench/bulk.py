@@ -43,7 +43,7 @@ CONVERT_BYTES: Final = """
 
 
 async def drain_outbox(kinds: str, stack: AsyncExitStack, source: Path, count: int, on: str = "single") -> Side:
-    """Write rows of ``kinds`` in turn into one partition: j for a job, v for a last value, h for a history."""
+    """Write rows of ``kinds`` in turn into one partition: j or m for a job, v for a last value, h for a history."""
     postgres = stack.enter_context(closing(PostgresProcess())).start()
     connection = stack.enter_context(postgres.connect())
     outbox = Outbox(connection)
@@ -52,6 +52,7 @@ async def drain_outbox(kinds: str, stack: AsyncExitStack, source: Path, count: i
     deployment, _ = start(stack, source, on, bridges=[bridge])
     writers = {
         "j": lambda number: outbox.enqueue("jobs", VALUE),
+        "m": lambda number: outbox.enqueue("mail", VALUE),
         "v": lambda number: outbox.publish(f"plain.{number}", VALUE, retained=True),
         "h": lambda number: outbox.publish("durable.news", VALUE),
     }
@@ -74,9 +75,9 @@ def publish_all(backend: Backend, names: list[str], value: object, **options: ob
         backend.request("batch", steps=[{"publish": {"channel": name, "body": value, **options}} for name in some])
 
 
-async def read_history(over_http: bool, stack: AsyncExitStack, source: Path, size: int) -> Side:
+async def read_history(over_http: bool, on: str, stack: AsyncExitStack, source: Path, size: int) -> Side:
     history = {"kind": "durable", "messages_max": PUBLICATIONS, "bytes_max": 0}  # The revisions' defaults differ.
-    deployment, backend = start(stack, source, channels=[{"pattern": "**", "history": history}])
+    deployment, backend = start(stack, source, on, channels=[{"pattern": "**", "history": history}])
     publish_all(backend, ["durable.news"] * PUBLICATIONS, json.loads(records(size)))
 
     async def read_pages() -> None:
@@ -86,7 +87,7 @@ async def read_history(over_http: bool, stack: AsyncExitStack, source: Path, siz
             assert page["first"] == 1
 
     code = f"assert len((await client.history('durable.news', limit={PUBLICATIONS})).events) == {PUBLICATIONS}"
-    return deployment, read_pages if over_http else partial(run_client, source, deployment, code)
+    return deployment, read_pages if over_http else partial(run_client, source, deployment, code, on)
 
 
 async def read_values(how: str, on: str, stack: AsyncExitStack, source: Path, count: int) -> Side:
@@ -96,7 +97,7 @@ async def read_values(how: str, on: str, stack: AsyncExitStack, source: Path, co
 
     async def read_halves() -> None:
         code = f"await asyncio.gather(*(client.last_values('plain.a.b.c.%d.*' % n, limit={count}) for n in (0, 1)))"
-        await run_client(source, deployment, code)
+        await run_client(source, deployment, code, on)
 
     async def read_list() -> None:
         after = ""
@@ -105,14 +106,14 @@ async def read_values(how: str, on: str, stack: AsyncExitStack, source: Path, co
 
     async def view() -> None:
         code = f"assert len(await client.last_values_view({next(patterns)!r}, timeout_s={LOAD_S_MAX})) == {count}"
-        await run_client(source, deployment, code)
+        await run_client(source, deployment, code, on)
 
     return deployment, {"halves": read_halves, "list": read_list}.get(how, view)
 
 
-async def enqueue(stack: AsyncExitStack, source: Path, size: int) -> Side:
+async def enqueue(on: str, stack: AsyncExitStack, source: Path, size: int) -> Side:
     """Send jobs in batches of ``size``. The other revision gets a request for each."""
-    deployment, backend = start(stack, source)
+    deployment, backend = start(stack, source, on)
 
     async def send() -> None:
         batch = backend.batch()
@@ -135,27 +136,43 @@ def outbox_row(kinds: str, on: str = "single") -> Row:
     return Row(partial(drain_outbox, kinds, on=on), "rows", (100, 2000))
 
 
-def history_row(over_http: bool) -> Row:
+def history_row(over_http: bool, on: str = "single") -> Row:
     peers = {"NATS": lambda stack, size: watch(stack, PUBLICATIONS, records(size))}
-    return Row(partial(read_history, over_http), "bytes", (100, 10_000), PUBLICATIONS, peers)
+    return Row(partial(read_history, over_http, on), "bytes", (100, 10_000), PUBLICATIONS, peers)
 
 
 def values_row(how: str, on: str = "single", count_max: int = 100_000) -> Row:
     return Row(partial(read_values, how, on), "values", (1000, count_max), peers={"NATS": partial(watch, body=BODY)})
 
 
+def batch_row(on: str = "single") -> Row:
+    return Row(partial(enqueue, on), "jobs at once", (10, 500), PUBLICATIONS)
+
+
 ROWS: Final = {
     "outbox-jobs": outbox_row("j"),
+    "outbox-jobs-workers": outbox_row("j", "workers"),
     "outbox-jobs-cluster": outbox_row("j", "cluster"),
+    "outbox-queues": outbox_row("jm"),
     "outbox-values": outbox_row("v"),
+    "outbox-values-cluster": outbox_row("v", "cluster"),
     "outbox-alternating": outbox_row("hj"),
     "history": history_row(over_http=False),
+    "history-tls": history_row(over_http=False, on="tls"),
+    "history-workers": history_row(over_http=False, on="workers"),
+    "history-cluster": history_row(over_http=False, on="cluster"),
     "history-http": history_row(over_http=True),
     "two-readers": values_row("halves"),
+    "two-readers-cluster": values_row("halves", "cluster"),
     "retained-list": values_row("list"),
     "later-view": values_row("later view"),
+    "later-view-tls": values_row("later view", "tls"),
+    "later-view-workers": values_row("later view", "workers"),
+    "later-view-cluster": values_row("later view", "cluster"),
     "first-view-redis": values_row("first view", "redis", 50_000),
-    "batch": Row(enqueue, "jobs at once", (10, 500), PUBLICATIONS),
+    "batch": batch_row(),
+    "batch-workers": batch_row("workers"),
+    "batch-cluster": batch_row("cluster"),
 }
 
 

@@ -21,8 +21,9 @@ from relay.backend import Backend
 CLIENT: Final = """
 import asyncio, sys
 from relay.client.aio import connect
+from relay.client.options import TlsFiles
 async def main():
-    async with await connect(sys.argv[1]) as client:
+    async with await connect(sys.argv[1], tls=TlsFiles(ca=sys.argv[2])) as client:
         {code}
 asyncio.run(main())
 """
@@ -54,6 +55,8 @@ class Row:
 def start(stack: AsyncExitStack, source: Path, on: str = "single", **sections: object) -> tuple[Deployment, Backend]:
     stores = stack.enter_context(deployments.redis_server()).servers if on == "redis" else []
     sections["api"] = {"this_machine": "operate"}
+    if on == "workers":
+        sections["workers"] = 2
     for redis in stores:
         sections |= {"store": {"kind": "redis"}, "redis": {"address": redis.addresses["tcp"].replace("//", "")}}
     nodes = deployments.relay(3 if on == "cluster" else 1, production=False, source=source, **sections)
@@ -61,9 +64,10 @@ def start(stack: AsyncExitStack, source: Path, on: str = "single", **sections: o
     return deployment, Backend(deployment.servers[0].addresses["http"], timeout_s=LOAD_S_MAX)
 
 
-async def run_client(source: Path, deployment: Deployment, code: str) -> None:
+async def run_client(source: Path, deployment: Deployment, code: str, on: str = "single") -> None:
     """Run a line of code with the checkout's own client, since a newer one may refuse its node."""
-    command = [sys.executable, "-c", CLIENT.format(code=code), deployment.servers[-1].addresses["tcp"]]
+    address = deployment.servers[-1].addresses["wss" if on == "tls" else "tcp"]
+    command = [sys.executable, "-c", CLIENT.format(code=code), address, deployment.ca]
     await asyncio.to_thread(subprocess.run, command, cwd=source, check=True)
 
 
