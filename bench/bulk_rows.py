@@ -20,10 +20,10 @@ from relay.backend import Backend
 
 CLIENT: Final = """
 import asyncio, sys
+from relay.client import ClientOptions, TlsFiles
 from relay.client.aio import connect
-from relay.client.options import TlsFiles
 async def main():
-    async with await connect(sys.argv[1], tls=TlsFiles(ca=sys.argv[2])) as client:
+    async with await connect(sys.argv[1], options=ClientOptions(tls=TlsFiles(ca=sys.argv[2]))) as client:
         {code}
 asyncio.run(main())
 """
