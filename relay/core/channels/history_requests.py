@@ -127,7 +127,7 @@ class HistoryRequestHandler:
             tags = tuple((options.tags or {}).items())
             now_ms = int(self._hub.unix_time() * 1000)
             cursor = next_cursor(query, page)
-            sent = 0
+            replies = []
             for publication in page.publications:
                 event = event_of(publication, page.epoch, now_ms)
                 if tags and not has_tags(event, tags):
@@ -135,11 +135,11 @@ class HistoryRequestHandler:
                 event.kind = kinds.REPLY
                 event.seq = seq
                 event.flags |= kinds.MORE
-                self._hub.replay(session, event)
-                sent += 1
-                if sent == options.limit and publication is not page.publications[-1]:
+                replies.append(event)
+                if len(replies) == options.limit and publication is not page.publications[-1]:
                     cursor = publication.offset
                     break
+            self._hub.replay_page(session, replies)
             end = msgspec.structs.replace(end, next=cursor)
         session.send(write(kinds.REPLY, end, seq), ahead=True)
 

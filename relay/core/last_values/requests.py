@@ -288,9 +288,11 @@ class LastValueRequestHandler:
         count_left = min(options.limit, limits.page_messages_max)
         now_ms = int(self._hub.unix_time() * 1000)
         last_name = options.after
+        replies = []
         for entry in entries:
             if count_left <= 0 or bytes_left <= 0:
-                return last_name
+                has_more = True
+                break
             last_name = entry.name
             event = self._table.event_of(entry, now_ms)
             if event is None or not may_receive(event, session):
@@ -301,6 +303,7 @@ class LastValueRequestHandler:
             event.kind = kinds.REPLY
             event.seq = message.seq
             event.flags |= kinds.MORE
-            self._hub.replay(session, event)
+            replies.append(event)
+        self._hub.replay_page(session, replies)
         # The end of the store's page may be a channel that the client must not know of, so it is not used.
         return last_name if has_more else ""

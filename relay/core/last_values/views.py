@@ -319,8 +319,7 @@ class View(TimerEntry):
 
     def _send_replies(self, page: list[Message], replacements: int) -> None:
         session = self._session
-        is_filtered = any(reply.fields is not None and kinds.FILTERS in reply.fields for reply in page)
-        if not page or (not is_filtered and session.try_send_replies(page)):
+        if session.try_send_replies(page):
             return
         for index, reply in enumerate(page):
             sent_before = session.sent

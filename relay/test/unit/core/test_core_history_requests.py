@@ -11,8 +11,23 @@ from relay.config.auth import Permit
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.history import core_with_history, offsets, outcome, publish, settle, subscribe
 from relay.wire import kinds
+from relay.wire.contracts import BINARY_STREAM
 from relay.wire.handshake import HistoryEnd, read
 from relay.wire.message import Message
+
+
+class WriteTests(SynchronousTestCase):
+    def test_page_takes_one_write_on_a_stream(self):
+        core = core_with_history()
+        ann = core.connect("ann")
+        for _ in range(3):
+            ann.send(kinds.PUBLISH, "mem.1", b"stored", seq=0)
+        writes = []
+        ann.peer.encoding = BINARY_STREAM
+        ann.peer.send = lambda frames, key, flags: writes.append(frames)
+        ann.send(kinds.HISTORY, "mem.1", {"limit": 10})
+        core.pass_time(1)
+        self.assertEqual([frames.count(b"stored") for frames in writes], [3, 0])
 
 
 class TagFilterTests(SynchronousTestCase):

@@ -164,9 +164,11 @@ class ChangeTests(ViewCase):
         writes = []
         self.bob.peer.encoding = BINARY_STREAM
         self.bob.peer.send = lambda frames, key, flags: writes.append(frames)
-        self.bob.send(kinds.LAST_VALUES, "s.*", {"view": 1, "open": True})
-        self.core.pass_time(1)
-        self.assertEqual([frames.count(b"s.") for frames in writes], [3, 0])
+        for options in ({"view": 1, "open": True}, {}):
+            writes.clear()
+            self.bob.send(kinds.LAST_VALUES, "s.*", options)
+            self.core.pass_time(1)
+            self.assertEqual([frames.count(b"s.") for frames in writes], [3, 0])
 
     def test_value_that_cannot_be_encoded_removes_the_previous_one(self):
         def encode_run(run):
