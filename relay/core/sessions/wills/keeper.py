@@ -365,6 +365,7 @@ class Wills:
             await self._run_hooks_and_publish(session, will.message)
         except errors.RelayError as error:
             self._hub.metrics.errors[error.label] += 1
+            self._hub.losses.report_for(session, "forbidden", will.message.name)
         except Exception:  # noqa: BLE001 - a bug here must not prevent the session from ending
             log.failure("publishing the will of {session!r} failed", session=session)
         self._close_if_finished(session)

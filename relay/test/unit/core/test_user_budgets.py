@@ -103,6 +103,7 @@ class ByteTests(BudgetCase):
             eve.send(kinds.WILL, "kept.a", b"x" * 6000)
             eve.disconnect()
         self.assertEqual(len(self.ann.receive(kinds.EVENT)), 2)
+        self.assertEqual(self.core.hub.losses.counts["forbidden"], 3)
 
     def test_idempotency_key_is_charged(self):
         self.start(bytes_per_hour_max=300)
