@@ -147,10 +147,17 @@ class RestApi:
 
     def _handle_post(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a POST whose body is the encoded request."""
-        if request.media_type in MSGPACK:
-            decode = partial(_decode_msgpack, operation.request)
-            return self._respond(operation, request, decode, is_msgpack=True)
-        return self._respond(operation, request, lambda data: _decode_json(operation.request, data or b"{}"))
+        is_msgpack = request.media_type in MSGPACK
+
+        def read(data: bytes) -> Any:
+            # Without a field such as ``realm``, the operation would succeed on the wrong target.
+            if request.query and (misplaced := _parse_query(request.query, operation.request)):
+                raise HttpError(422, f"{', '.join(misplaced)}: not allowed in the query of a POST; put it in the body")
+            if is_msgpack:
+                return _decode_msgpack(operation.request, data)
+            return _decode_json(operation.request, data or b"{}")
+
+        return self._respond(operation, request, read, is_msgpack)
 
     def _handle_get(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a GET whose query string holds the request."""

@@ -43,7 +43,7 @@ class PlainPublishing:
     def serve_request(self, request: Request, data: bytes) -> ShortcutResult:
         """Serve ``POST publish``."""
         caller = self._keys.cached_caller(request)
-        if caller is None or request.media_type not in JSON_MEDIA_TYPES:
+        if caller is None or request.query or request.media_type not in JSON_MEDIA_TYPES:
             return None
         try:
             plain = _decode(data)

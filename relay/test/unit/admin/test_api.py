@@ -259,6 +259,11 @@ class MistakeTests(ApiCase):
         self.problem(422, "publish/a?text=b", b"x")
         self.assertEqual(self.json("publish/a?_=1&_=2&utm_source=x", b"x"), {"reached": 0})
 
+    def test_field_in_the_query_of_a_post_is_refused(self):
+        request = b'{"channel": "a", "body": 1}'
+        self.assertEqual(self.json("publish?_=1", request), {"reached": 0})
+        self.assertIn("realm: not allowed in the query", self.problem(422, "publish?realm=acme", request)["detail"])
+
     def test_oversized_request_or_message_is_rejected(self):
         self.use(ApiConfig(this_machine="publish", request_bytes_max=1000))
         self.assertIn("1000", self.problem(413, "publish/a", b"x" * 1001)["detail"])

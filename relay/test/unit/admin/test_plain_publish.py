@@ -100,6 +100,9 @@ class EquivalenceTests(ShortcutTestCase):
             self.assert_same_twice(path, body, takes_shortcut=True, Authorization="Bearer few")
             self.assertEqual(self.events(), [])
 
+    def test_field_in_the_query(self):
+        self.assert_same_twice("v1/publish?realm=acme", PLAIN, takes_shortcut=False)
+
     def test_centrifugo_error_as_a_status(self):
         body = b'{"channel": "secret", "data": 1}'
         self.assert_same_twice(
