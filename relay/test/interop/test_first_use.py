@@ -2,8 +2,9 @@
 
 They use fixed ports, so everything runs in a network namespace. It differs from a user's machine in these ways:
 
-- ``bin/test`` is not run, because it would run the test suite from within a test.
-- pip gets no index. relay's dependencies are already in both virtual environments, and the C code is not optimized.
+- ``bin/test`` is not run, because it would run the test suite from within a test. For the same reason, trial runs
+  only one of the unit tests' packages.
+- pip gets no index. relay's dependencies are already in both virtual environments, and relay is not compiled.
 - ``bin/run demo`` is stopped once it is ready. The demo's own tests cover its failover.
 """
 
@@ -31,6 +32,7 @@ from relay.test.support.servers.node_process import Terminal
 
 TIMEOUT_S = 300
 QUICK_START = DOCS / "getting-started" / "quickstart.md"
+INSTALLATION = DOCS / "getting-started" / "installation.md"
 STEP = re.compile(r"^```\w+\n(?P<sample>(?s:.*?))^```|^ {4}(?P<command>\S.*)", re.MULTILINE)
 """A fenced sample, or one line of an indented block of commands."""
 SUBSCRIBE_WITH_TOKEN = """
@@ -68,10 +70,15 @@ def provide_dependencies(environment):
     (site_packages / "twisted").unlink()
     shutil.copytree(twisted, site_packages / "twisted")
 
-    twistd = environment / "bin" / "twistd"
-    twistd.parent.mkdir()
-    twistd.write_text(f"#!{twistd.with_name('python')}\nfrom twisted.scripts.twistd import run\nrun()\n")
-    twistd.chmod(0o755)
+    (environment / "bin").mkdir()
+    for name in ("twistd", "trial"):
+        script = environment / "bin" / name
+        script.write_text(f"#!{script.with_name('python')}\nfrom twisted.scripts.{name} import run\nrun()\n")
+        script.chmod(0o755)
+
+
+def console_link_on(terminal):
+    return wait_until(lambda: re.search(r"(http://\S+/console#\S+)\s", terminal.text), lambda: terminal.text)[1]
 
 
 class TerminalCase(SynchronousTestCase):
@@ -115,6 +122,18 @@ class TerminalCase(SynchronousTestCase):
         self.assertEqual(result.returncode, 0, f"{command}\n{result.stdout}{result.stderr}")
         return result.stdout
 
+    def save(self, pattern):
+        """Save the next sample under the name that ``pattern`` finds in the text."""
+        file = self.directory / self.quoted(pattern)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(self.next_step())
+
+    def npm_install(self, command):
+        # npm needs the machine's network, settings and cache.
+        settings = os.environ | {"npm_config_prefer_offline": "true", "npm_config_audit": "false"}
+        install = [*self.outside, "bash", "-ec", command]
+        subprocess.run(install, cwd=self.directory, env=settings, check=True, capture_output=True, timeout=TIMEOUT_S)
+
     def open_terminal(self):
         terminal = Terminal()
         self.addCleanup(os.close, terminal.end)
@@ -145,7 +164,7 @@ class TerminalCase(SynchronousTestCase):
         terminal = self.open_terminal()
         self.shell(start, output=terminal.end)
         try:
-            yield wait_until(lambda: re.search(r"(http://\S+/console#\S+)\s", terminal.text), lambda: terminal.text)[1]
+            yield console_link_on(terminal)
         finally:
             self.shell(stop)
             wait_until(lambda: not (self.directory / "twistd.pid").exists(), "the daemon to stop")
@@ -186,33 +205,76 @@ class ReadmeTests(TerminalCase):
         }
 
     def test_steps_work_in_order(self):
-        self.start_and_publish()
+        run, test, twistd, trial, self.curl_commands = (self.next_step() for _ in range(5))
+        self.start_and_publish(run)
+        self.assertRegex(test, r"^bin/test +#")
+        self.start_daemon(twistd)
+        self.run_trial(trial)
         self.start_demo()
-        self.assertIn(self.next_step(), QUICK_START.read_text("utf-8"), "the quick start must run the same plugin")
-        self.install_and_start_daemon()
+        self.save_plugin_and_pages()
+        self.call_plugin_from_both_pages()
         self.assertEqual(self.steps, [])
+        self.install_and_start_daemon(twistd)
 
-    def start_and_publish(self):
-        with self.foreground(self.next_step(), self.quoted(r"When the node prints `(.*?)`")):
-            self.assertRegex(self.next_step(), r"^bin/test +#")
-            self.tab.sign_in(self.quoted(r"open <(\S+)> and sign in"), "ann")
-            self.curl_commands = self.next_step()
+    def sign_in(self, user):
+        self.tab.sign_in(self.quoted(r"open <(\S+)> and sign in"), user)
+
+    def start_and_publish(self, command):
+        with self.foreground(command, self.quoted(r"When the node prints `(.*?)`")) as terminal:
+            self.sign_in("ann")
             published, read = map(json.loads, self.shell(self.curl_commands).splitlines())
             events = [(event["offset"], event["body"]) for event in read["events"]]
             self.assertEqual(events, [(published["offset"], {"text": "hello"})])
             self.assert_shows("#messages", "hello")
+            self.assert_console_lists_session(console_link_on(terminal), "ann")
+
+    def start_daemon(self, command):
+        with self.daemon(command, stop=self.quoted(r"stop it with: (.*)")) as console_link:
+            self.sign_in("bob")
+            self.shell(self.curl_commands)
+            self.assert_shows("#messages", "hello")
+            self.assert_console_lists_session(console_link, "bob")
+
+    def run_trial(self, command):
+        self.assertIn("PASSED", self.shell(command.replace("relay.test.unit", "relay.test.unit.util")))
 
     def start_demo(self):
         with self.foreground(self.quoted(r"To see the whole product, run `(.*?)`"), "/console#"):
             pass
 
-    def install_and_start_daemon(self):
-        start = "\n".join(self.next_step() for _ in range(3))  # They need the same shell.
-        with self.daemon(start, stop=self.quoted(r"stop it with: (.*)")) as console_link:
-            self.tab.sign_in("http://127.0.0.1:8080/", "bob")
-            self.shell(self.curl_commands)
-            self.assert_shows("#messages", "hello")
-            self.assert_console_lists_session(console_link, "bob")
+    def save_plugin_and_pages(self):
+        self.assertIn(self.steps[0], QUICK_START.read_text("utf-8"), "the quick start must run the same plugin")
+        self.save(r"Save it in the clone as `(\S+)`")
+        self.save(r"`(\S+)` loads it")
+        self.save(r"`(\S+)` calls it with relay's JavaScript client")
+        self.save(r"`(\S+)` does the same with \[Autobahn")
+        self.npm_install(self.next_step())
+
+    def call_plugin_from_both_pages(self):
+        pages = re.findall(r"<(http\S+)> shows `(.*?)`", self.text)
+        self.assertEqual(len(pages), 2)
+        driver = self.tab.driver
+        with self.foreground(self.next_step(), "relay runs"):
+            windows = []
+            for url, greeting in pages:
+                driver.switch_to.new_window("tab")
+                windows.append(driver.current_window_handle)
+                driver.get(url)
+                self.assert_shows("body", greeting)
+            for window in windows:
+                driver.switch_to.window(window)
+                self.assert_shows("body", self.quoted(r"both tabs then show `(.*?)`"))
+
+    def install_and_start_daemon(self, twistd):
+        """Install relay into the user's own environment as the manual says, and run the README's command there."""
+        install = re.search(r"`(pip install \S+)`[^|]* in a virtual environment", INSTALLATION.read_text("utf-8"))[1]
+        commands = [
+            "python3 -m venv ~/relay-env",
+            ". ~/relay-env/bin/activate",
+            install,
+            twistd.removeprefix(".venv/bin/"),
+        ]
+        self.start_daemon("\n".join(commands))
 
 
 class QuickStartTests(TerminalCase):
@@ -229,9 +291,6 @@ class QuickStartTests(TerminalCase):
             self.call_plugin(terminal)
             self.open_autobahn_page()
         self.assertEqual(self.steps, [])
-
-    def save(self, pattern):
-        (self.directory / self.quoted(pattern)).write_text(self.next_step())
 
     def chat(self, link):
         self.tab.driver.get(link)
@@ -261,10 +320,7 @@ class QuickStartTests(TerminalCase):
 
     def open_autobahn_page(self):
         self.save(r"procedures. Save this as `(\S+)`")
-        # npm needs the machine's network, settings and cache.
-        settings = os.environ | {"npm_config_prefer_offline": "true", "npm_config_audit": "false"}
-        install = [*self.outside, "bash", "-ec", self.next_step()]
-        subprocess.run(install, cwd=self.directory, env=settings, check=True, capture_output=True, timeout=TIMEOUT_S)
+        self.npm_install(self.next_step())
         self.tab.driver.get(self.quoted(r"go to <(\S+)> in the same tab"))
         self.assert_shows("ul", "Autobahn is here")
         self.assert_shows("ul", "Hello, Autobahn!")

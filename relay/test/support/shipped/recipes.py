@@ -32,7 +32,7 @@ def redis_example(site, *names):
 
 
 def new_project(site):
-    site.shell(command_in("getting-started/new-project.md", "relay new"))
+    site.shell(command_in("getting-started/quickstart.md", "relay new"))
     site.add_node("shop/relay.yaml")
 
 
