@@ -54,6 +54,17 @@ class SegmentTests(SynchronousTestCase):
         self.assertIn("toSegment needs a string, and got undefined", self.evaluate("toSegment(undefined)").stderr)
 
 
+class ByteConversionTests(SynchronousTestCase):
+    def count_calls(self, size):
+        command = [require("node"), JS / "byte_conversion.mjs", BROWSER_MODULE.with_name("relay-form.js").as_uri()]
+        return int(subprocess.check_output([*command, str(size)], timeout=WAIT_S))
+
+    def test_calls_do_not_grow_with_the_size(self):
+        calls = self.count_calls(20_000)
+        self.assertGreater(calls, 0)
+        self.assertEqual(self.count_calls(700_000), calls)
+
+
 class NoWebRtcTests(SynchronousTestCase):
     def test_conversation_goes_through_the_node(self):
         self.run_script("no_webrtc.mjs")
