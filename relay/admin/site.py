@@ -116,6 +116,14 @@ def read_static_file(name: str, websocket: str, has_site_login: bool = False) ->
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
 
 
+def preload_static_files() -> list[str]:
+    """Cache the files as a default listener serves them, before a fork server's nodes need them. Return their paths."""
+    names = [name for name, _ in STATIC.values()]
+    for name in names:
+        read_static_file(name, "/ws", False)
+    return [str(_PACKAGE / name) for name in names]
+
+
 def fill_landing_page(page: bytes, has_passwords: bool) -> bytes:
     """Insert relay's version into the landing page, and whether its form asks for a password."""
     if has_passwords:

@@ -13,6 +13,7 @@ With pytest, use the ``relay_server`` fixture. ``docs/guides/testing.md`` is the
     settings    adapts an application's configuration to a test
     isolation   keeps the node away from the real site's servers and files
     _process    starts, probes and stops a server process
+    _fork_pool  forks nodes from processes that have already imported relay
     watchdog    cleans up if the test process is killed
 """
 

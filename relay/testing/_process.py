@@ -9,6 +9,10 @@ from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from typing import IO, Any, Final
 
+from relay.util.fork_client import ForkedProcess
+
+type Process = subprocess.Popen[Any] | ForkedProcess
+
 _POLL_INTERVAL_S: Final = 0.02
 _PROBE_TIMEOUT_S: Final = 2.0
 
@@ -18,7 +22,7 @@ def spawn(command: Sequence[str], log: IO[bytes], **options: Any) -> subprocess.
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options)
 
 
-def wait_for_startup(process: subprocess.Popen[Any], is_ready: Callable[[], object], timeout_s: float) -> str | None:
+def wait_for_startup(process: Process, is_ready: Callable[[], object], timeout_s: float) -> str | None:
     """Wait until ``is_ready()`` is true. Return None on success, and otherwise a description of the failure."""
     deadline = time.monotonic() + timeout_s
     while not is_ready():
@@ -40,7 +44,7 @@ def responds_ok(port: int, path: str = "/readyz") -> bool:
     return False
 
 
-def terminate(process: subprocess.Popen[bytes], timeout_s: float) -> int:
+def terminate(process: Process, timeout_s: float) -> int:
     """Stop a process with SIGTERM, or with SIGKILL after ``timeout_s``, and return its exit status."""
     process.terminate()
     try:

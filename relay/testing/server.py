@@ -1,4 +1,4 @@
-"""``RelayServer``, which runs a node in a child process for the duration of a test."""
+"""``RelayServer``, which runs a node in another process for the duration of a test."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 
 from relay.backend import AsyncBackend, Backend
 from relay.config.loader.parsers import read_file
-from relay.testing import _process, watchdog
+from relay.testing import _fork_pool, _process, watchdog
 from relay.testing.settings import environment, for_test, stop_deadline_s, with_known_key
 from relay.util import platforms
 from relay.util.ports import free_port
@@ -110,7 +110,7 @@ class RelayServer:
         self._ready_path = "/readyz" if wait_for_plugins else "/readyz?exclude=application"
         self._owner_pid = os.getpid()
         self._watchdog: subprocess.Popen[bytes] | None = None
-        self._node: subprocess.Popen[bytes] | None = None
+        self._node: _process.Process | None = None
         self._final_log = ""
 
     @cached_property
@@ -187,7 +187,9 @@ class RelayServer:
         finally:
             os.killpg(self._watchdog.pid, signal.SIGKILL)
             self._watchdog.wait()
+            _fork_pool.current_pool().release(self._watchdog.pid)
             self._watchdog = None
+            self._node = None  # A forked process holds a descriptor, and test runners keep their tests' objects.
             shutil.rmtree(self.directory, ignore_errors=True)
 
     def __enter__(self) -> Self:
@@ -210,8 +212,13 @@ class RelayServer:
             )
 
         command = [sys.executable, "-P", "-m", "relay", "run", "--no-banner", "--config", self._config]
+        group = self._watchdog.pid
         with (self.directory / "log").open("ab") as log:
-            self._node = _process.spawn(command, log, env=self._environment, process_group=self._watchdog.pid)
+            try:
+                forked = _fork_pool.current_pool().fork(command, log, self._environment, group, self._start_timeout_s)
+            except TimeoutError:
+                raise StartupError(f"relay was not ready within {self._start_timeout_s:g} s") from None
+            self._node = forked or _process.spawn(command, log, env=self._environment, process_group=group)
 
     def _wait_until_ready(self) -> None:
         assert self._node is not None

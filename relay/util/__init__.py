@@ -27,6 +27,7 @@ Connections:
 The host:
     platforms                          what differs between Linux, macOS and Windows
     cgroups, cpu_limit, memory_limit   the resources that the process may use
+    fork_server, fork_client           start the nodes of tests without importing relay again
     fork_descriptors                   the sockets and locks that a forked child releases
     process_limits                     its present memory, and its limit on open files
     malloc_trim                        tunes the allocator, and returns freed memory to the system

@@ -67,6 +67,7 @@ EXCEPTIONS = {
     ),
     "relay.client.tunnels.udp_flows": ({"socket.connect"}, "UDP"),
     "relay.protocols.listener": ({"socket.connect"}, "it checks whether a Unix socket's file is stale"),
+    "relay.util.fork_client": ({"connect_ex"}, "the Unix socket of a process that tests have started"),
     "relay.util.unix_packet_dialer": ({"socket.connect", "UNIXClientEndpoint"}, "a path, without names or TLS"),
 }
 """The modules that cannot use Twisted, what each uses instead, and why.

@@ -5,7 +5,6 @@ import functools
 import json
 import os
 import resource
-import shutil
 import signal
 import subprocess
 import sys
@@ -17,8 +16,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support import polling
 from relay.test.support.requirements import require
-from relay.test.support.servers import fork_server, forking
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess, inherited
+from relay.util import fork_client, fork_server
 
 require("procfs")
 
@@ -68,9 +68,7 @@ print(json.dumps({
 
 @functools.cache
 def shared_server():
-    directory = Path(tempfile.mkdtemp())
-    atexit.register(shutil.rmtree, directory)
-    servers = forking.ForkServers(directory, count=1)
+    servers = forking.ForkServers(count=1)
     atexit.register(servers.close)
     return servers
 
@@ -126,7 +124,7 @@ class ForkedProcessTests(ForkTestCase):
     def test_node_is_forked_and_stops_cleanly(self):
         node = NodeProcess()
         self.addCleanup(node.close)
-        self.assertIsInstance(node.start().process, forking.ForkedProcess)
+        self.assertIsInstance(node.start().process, fork_client.ForkedProcess)
         self.assertEqual(node.stop(), 0)
 
 
@@ -140,6 +138,7 @@ class RealStartTests(ForkTestCase):
 
     def test_other_copy_of_a_preloaded_package(self):
         (self.directory / "release/relay").mkdir(parents=True)
+        (self.directory / "release/relay/__init__.py").touch()
         self.assertIsNone(self.fork(PYTHONPATH="release"))
 
     def test_other_limit(self):
@@ -153,7 +152,7 @@ class RealStartTests(ForkTestCase):
         self.assertIsNone(self.fork())
 
     def test_server_that_has_exited(self):
-        servers = forking.ForkServers(self.directory, count=1)
+        servers = forking.ForkServers(count=1)
         servers.close()
         os.environ.update(servers.environment)
         self.assertIsNone(self.fork())

@@ -19,7 +19,7 @@ POSIX_FEATURES = (
     *("relay.protocols.unix_packet", "relay.client.transports.unix_packet", "relay.util.unix_packet_dialer"),
     "relay.reactor",
     "relay.store.sqlite.replica",
-    "relay.testing",
+    *("relay.testing", "relay.util.fork_client", "relay.util.fork_server"),
 )
 """The packages and modules whose feature is refused on Windows, by a command or by a check of the configuration."""
 EXCEPTIONS = {
@@ -108,7 +108,8 @@ class PortabilityTests(SynchronousTestCase):
     def test_procfs_is_read_only_where_macos_has_a_fallback(self):
         """This includes the features that Windows refuses, because macOS has them."""
         found = {name for name, module in modules().items() if '"/proc/' in module.path.read_text("utf-8")}
-        self.assertEqual(found - set(PLATFORM_LAYER), {"relay.node.checks.listeners"})
+        expected = {"relay.node.checks.listeners", "relay.util.fork_client", "relay.util.fork_server"}
+        self.assertEqual(found - set(PLATFORM_LAYER), expected)
 
     def test_files_are_opened_as_binary_or_with_an_encoding(self):
         found = [

@@ -32,6 +32,7 @@ from relay.test.tools.suites import (
     suite_names,
     weekly_part_of,
 )
+from relay.util import fork_client
 
 DESCRIPTION = """\
 Runs ruff, mypy and the self-contained tests. bin/test-extended and bin/test-weekly
@@ -344,15 +345,13 @@ def main():
             # Under nohup, SIGHUP is ignored and has to stay that way.
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, _interrupt)
-        server_count = 0 if options.real_starts or "weekly" in options.suites else forking.SERVER_COUNT
+        server_count = 0 if options.real_starts or "weekly" in options.suites else fork_client.SERVER_COUNT
         with contextlib.ExitStack() as stack:
 
             @functools.cache
             def fork_servers(is_compiled):
                 python = compiled_copy.PYTHON if is_compiled else sys.executable
-                directory = scratch / ("compiled" if is_compiled else "source")
-                directory.mkdir()
-                return stack.enter_context(contextlib.closing(forking.ForkServers(directory, server_count, python)))
+                return stack.enter_context(contextlib.closing(forking.ForkServers(server_count, python)))
 
             run_jobs(jobs, options.jobs, results, fork_servers)
     except Interrupted as interrupted:

@@ -27,9 +27,9 @@ from twisted.scripts import trial
 from twisted.trial import runner
 
 from relay.compiled import is_compiled
-from relay.test.support.servers.forking import ForkedProcess
 from relay.test.tools.discovery import UnknownTestError, qualified, split_name
 from relay.test.tools.suites import is_never_compiled, weekly_part_of
+from relay.util.fork_client import ForkedProcess
 
 HANG_S_DEFAULT = "1200"
 """Catches tests that block. Trial itself fails a test that waits for a Deferred for more than two minutes."""

@@ -98,6 +98,7 @@ EXTENDED_MODULES = frozenset(
         "test_streamed_answers",
         "test_subscription_tokens",
         "test_testing",
+        "test_testing_forks",
         "test_tracing_process",
         "test_tunnels",
         "test_undecodable_replicas",
@@ -238,7 +239,7 @@ REAL_START_MODULES = frozenset(
         "test_neighbours",
     )
 )
-"""The modules whose nodes are never forked; see ``support/servers/fork_server.py``. Nor are the weekly suite's."""
+"""The modules whose nodes are never forked; see ``relay/util/fork_server.py``. Nor are the weekly suite's."""
 COMPILED_DIRECTORIES = ("integration", "interop")
 COMPILED_MODULES = frozenset(
     (

@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import socket
-import subprocess
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -42,7 +41,7 @@ class ServerProcess:
         self._name = name
         self.folder = folder or Path(tempfile.mkdtemp(prefix=f"relay-{name}-"))
         self.log_file = self.folder / "output"
-        self.process: subprocess.Popen[bytes] | forking.ForkedProcess | None = None
+        self.process: _process.Process | None = None
 
     @property
     def log(self) -> str:
@@ -76,7 +75,7 @@ class ServerProcess:
         if failure is not None:
             raise RuntimeError(f"the {self._name} did not start: it {failure}:\n{self.log[-LOG_TAIL_BYTES:]}")
 
-    def _run(self, command: Sequence[str], **options: Any) -> subprocess.Popen[bytes] | forking.ForkedProcess:
+    def _run(self, command: Sequence[str], **options: Any) -> _process.Process:
         with self._open_log() as log:
             can_fork = options.keys() == {"env"}
             forked = forking.fork(command, log, log, self.folder, **options) if can_fork else None
