@@ -18,7 +18,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from relay.core.sessions.message_batch import FrameCache, MessageBatch, split_into_batches
+from relay.core.sessions.message_batch import MESSAGES_MAX, FrameCache, MessageBatch
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -58,8 +58,8 @@ class PresenceBacklog:
         self.positions = OrderedDict.fromkeys(watchers, 0)
         self.migrating = {session: None for session in watchers if session.migration is not None}
         self._first = 0
-        self._batches: list[MessageBatch] = []
-        self._batches_range = 0, 0
+        self._batches: dict[int, tuple[range, MessageBatch]] = {}
+        """The latest batch of each block of ``MESSAGES_MAX`` events, with the numbers of its events."""
         self._frames = FrameCache()
 
     @property
@@ -96,12 +96,22 @@ class PresenceBacklog:
             return
         self.skip_to_end(session)
 
-        # Consecutive watchers usually need the same events. Each new member needs a range of its own.
-        if self._batches_range != (start, end):
-            self._batches_range = start, end
-            self._batches = split_into_batches(self.events[start - self._first :], self._frames)
-        for batch in self._batches:
+        # Each new member starts at another event. With fixed blocks, it needs only its first batch for itself.
+        batches = []
+        while start < end:
+            block = start // MESSAGES_MAX
+            numbers = range(start, min((block + 1) * MESSAGES_MAX, end))
+            batches.append(self._get_batch(block, numbers))
+            start = numbers.stop
+        for batch in batches:
             batch.send(session)
+
+    def _get_batch(self, block: int, numbers: range) -> MessageBatch:
+        cached = self._batches.get(block)
+        if cached is None or cached[0] != numbers:
+            events = self.events[numbers.start - self._first : numbers.stop - self._first]
+            cached = self._batches[block] = numbers, MessageBatch(events, self._frames)
+        return cached[1]
 
     def trim(self) -> None:
         """Forget the events that every watcher has been sent."""
@@ -112,6 +122,7 @@ class PresenceBacklog:
                 del self.joins[session_id]
         del self.events[: oldest - self._first]
         self._first = oldest
+        self._batches = {block: cached for block, cached in self._batches.items() if cached[0].start >= oldest}
         self._frames = FrameCache()
 
         if not self.joins and self._channel.join_backlog is self:

@@ -36,12 +36,6 @@ class FrameCache:
         return entry[1]
 
 
-def split_into_batches(messages: list[Message], cache: FrameCache) -> list[MessageBatch]:
-    """Divide ``messages`` into batches, keeping their order."""
-    starts = range(0, len(messages), MESSAGES_MAX)
-    return [MessageBatch(messages[start : start + MESSAGES_MAX], cache) for start in starts]
-
-
 class _EncodedBatch:
     """A batch in the encoding of ``peer``. Raises ``RelayError`` if that cannot express one of the messages."""
 

@@ -10,6 +10,7 @@ from relay.config import Config, Limits
 from relay.core.channels.event_filters import deliver_locally
 from relay.core.presence import batches as presence_batches
 from relay.core.presence.batches import DELAY_S_MAX, WATCHERS_MIN
+from relay.core.sessions.message_batch import MessageBatch
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.listener import ListenerHarness, binary_stream
 from relay.test.support.fixtures.presence import WATCHED
@@ -118,6 +119,28 @@ class BatchTests(LargeRoomTestCase):
         self.join("eve")
         self.wait_for_batch()
         self.assertEqual(changes(bob), [("joined", "eve")])
+
+    def test_new_members_share_all_batches_but_their_first(self):
+        self.patch(presence_batches, "MESSAGES_MAX", 5)
+        batch_sizes = []
+
+        def count_batch(events, cache):
+            batch_sizes.append(len(events))
+            return MessageBatch(events, cache)
+
+        self.patch(presence_batches, "MessageBatch", count_batch)
+        users = [f"new{number}" for number in range(40)]
+        members = [self.join(user) for user in users]
+        self.wait_for_batch()
+        self.assertEqual(sum(batch_sizes), (5 + 4 + 3 + 2 + 1) * 40 // 5)
+        for number, member in enumerate([self.watcher, *members]):
+            self.assertEqual(changes(member), [("joined", user) for user in users[number:]])
+
+    def test_sent_batches_are_not_kept(self):
+        self.join("ann")
+        backlog = self.watcher.connection.session.realm.channels["room"].join_backlog
+        self.wait_for_batch()
+        self.assertEqual(backlog._batches, {})
 
     def test_event_is_encoded_once_for_overlapping_batches(self):
         self.join("ann")
