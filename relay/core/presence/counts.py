@@ -7,12 +7,12 @@ query, contributes only its users in the member list.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from functools import partial
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from relay.core.presence.shared_queries import Answers, SharedQueries
 from relay.wire import internode
 
 if TYPE_CHECKING:
@@ -28,8 +28,7 @@ class UserCounter:
     def __init__(self, hub: Hub, absences: PresenceGrace) -> None:
         self._hub = hub
         self._absences = absences
-        self._waiting: dict[tuple[str, str], list[OnUsers]] = {}
-        """For each realm and channel with a query in flight, the requests that will share the next query."""
+        self._queries = SharedQueries(hub, self._answered)
 
     def count(
         self, realm: str, name: str, member_count: int, listed_users: Collection[str], done: Callable[[int], object]
@@ -45,11 +44,7 @@ class UserCounter:
             # Users may have joined since the members were counted.
             done(min(user_count, member_count))
 
-        # The answers can be large, so one query for a channel is in flight at a time.
-        if (realm, name) in self._waiting:
-            self._waiting[realm, name].append(users_found)
-        else:
-            self._query(realm, name, [users_found])
+        self._queries.ask(internode.PresenceQuery(internode.USERS, realm, name), users_found)
 
     def list_for_peer(self, realm: str, name: str) -> list[str]:
         """Return the channel's users in this process. Like a member list, this is truncated to the frame size limit."""
@@ -70,28 +65,10 @@ class UserCounter:
             users += [session.user for session in channel.members if not session.is_offline]
         return users
 
-    def _query(self, realm: str, name: str, requests: list[OnUsers]) -> None:
-        self._waiting[realm, name] = []
-        answered = partial(self._answered, realm, name, requests)
-        remote_nodes = self._hub.remote_nodes
-        if remote_nodes is None:
-            answered(tuple, 0)
-        else:
-            remote_nodes.query_presence(internode.PresenceQuery(internode.USERS, realm, name), answered)
-
     def _answered(
-        self,
-        realm: str,
-        name: str,
-        requests: list[OnUsers],
-        answers: Callable[[], Sequence[list[str]]],
-        unanswered: int,
+        self, query: internode.PresenceQuery, requests: list[OnUsers], answers: Answers, unanswered: int
     ) -> None:
-        next_requests = self._waiting.pop((realm, name))
-        if next_requests:
-            self._query(realm, name, next_requests)
-
-        users = set(self._local_users(realm, name))
+        users = set(self._local_users(query.realm, query.name))
         users.update(*answers())
         for users_found in requests:
             users_found(users)

@@ -20,7 +20,7 @@ A member that watches its own channel receives the whole member list again when 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice, starmap
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
@@ -39,6 +39,7 @@ from relay.core.presence.batches import PresenceBatcher
 from relay.core.presence.counts import UserCounter
 from relay.core.presence.grace import AbsentMember, PresenceGrace
 from relay.core.presence.handover import AbsenceHandover
+from relay.core.presence.shared_queries import SharedQueries
 from relay.core.presence.users import UserPresenceTracker
 from relay.core.sessions.pacing import when_ready
 from relay.wire import internode, kinds
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
 
 RemoteMembers = Callable[[], Sequence[Members]]
 """Returns the current members on other nodes."""
+OnMembers = Callable[[RemoteMembers, int], object]
 Purpose = Literal["count", "list", "watch"]
 """Why the other nodes were asked for a channel's members."""
 CACHED_MEMBERS_MIN = 50
@@ -94,6 +96,7 @@ class Presence:
         self.users = UserPresenceTracker(hub, seen)
         self.event_observers: list[Callable[[str, Message], object]] = []
         """Functions to call with the realm and each event for local watchers."""
+        self._member_queries = SharedQueries(hub, self._members_found)
         self._waiting_answers: WeakValueDictionary[tuple[Session, str, Purpose], PeerAnswers] = WeakValueDictionary()
 
     # --- requests -------------------------------------------------------------------------------------------------
@@ -156,9 +159,7 @@ class Presence:
         listed_users = [member.user for member in members.members]
         self.user_counter.count(realm.name, name, members.count, listed_users, counted)
 
-    def query_other_nodes(
-        self, realm: Realm, name: str, listed: bool, done: Callable[[RemoteMembers, int], object], watch: bool = False
-    ) -> None:
+    def query_other_nodes(self, realm: Realm, name: str, listed: bool, done: OnMembers, watch: bool = False) -> None:
         """Query the other nodes for a channel's members.
 
         Args:
@@ -166,13 +167,21 @@ class Presence:
             done: Called with the result and the number of nodes that did not respond.
             watch: Whether the query is for a watcher, which also receives later changes.
         """
-        remote_nodes = self._hub.remote_nodes
         limit = self._hub.config.limits.presence_list_max if listed else 0
-        query = PresenceQuery(MEMBERS, realm.name, name, limit, watch)
-        if remote_nodes is None:
-            done(tuple, 0)
+        self._member_queries.ask(PresenceQuery(MEMBERS, realm.name, name, limit, watch), done)
+
+    def _members_found(
+        self, query: PresenceQuery, requests: list[OnMembers], others: RemoteMembers, unanswered: int
+    ) -> None:
+        def answer_in_turn() -> Iterator[None]:
+            for done in requests:
+                done(others, unanswered)
+                yield
+
+        if len(requests) == 1:
+            requests[0](others, unanswered)  # This may be within the client's request, which must get any error.
         else:
-            remote_nodes.query_presence(query, done)
+            self._hub.scheduler.run(answer_in_turn())  # Each builds a member list, and there can be thousands.
 
     def members(self, realm: Realm, name: str, listed: bool = True, others: Sequence[Members] = ()) -> Members:
         """Count a channel's members across the cluster. ``others`` holds the results from the other nodes.

@@ -8,6 +8,7 @@ import msgspec
 
 from relay.config import Config, Limits
 from relay.core.lifecycle_events import LifecycleEvent
+from relay.core.presence.shared_queries import WAIT_S_MAX
 from relay.errors import Unsupported
 from relay.internode import codec
 from relay.test.support.clusters.message_cases import MessageTestCase
@@ -119,7 +120,8 @@ class UserCountTests(MessageTestCase):
         self.join(2, "abc")
         self.all.transports[1].ops.clear()
         self.assertEqual(self.stats(requests=5), [(3, 3)] * 5)
-        self.assertEqual(self.all.transports[1].ops[2, codec.ASK], 5 + 2)
+        for_members, for_users = 2, 3
+        self.assertEqual(self.all.transports[1].ops[2, codec.ASK], for_members + for_users)
 
     def test_node_that_refuses_the_query_contributes_its_listed_users(self):
         def refuse(realm, name):
@@ -133,6 +135,66 @@ class UserCountTests(MessageTestCase):
         """Each name takes 100 bytes with its quotes and comma."""
         self.join(2, [f"{number:097}" for number in range(42)])
         self.assertEqual(self.stats(), [(42, 40)])
+
+
+class SharedQueryTests(PresenceTestCase):
+    def setUp(self):
+        super().setUp()
+        self.ask(self.all.connect(2, "bob"), kinds.SUBSCRIBE, "room")
+        self.ask(self.ann, kinds.SUBSCRIBE, "room", WATCHED)
+        self.guests = [self.all.connect(1, f"guest{number}") for number in range(20)]
+        self.ops = self.all.transports[1].ops
+        self.ops.clear()
+
+    def join_together(self):
+        for guest in self.guests:
+            guest.send(kinds.SUBSCRIBE, "room", WATCHED)
+
+    def test_members_that_join_together_share_a_query(self):
+        self.join_together()
+        self.all.settle()
+        self.assertEqual(self.ops[2, codec.ASK], 2)
+        for guest in self.guests:
+            self.assertEqual(msgspec.json.decode(guest.reply_to(guest.seq).body)["count"], 22)
+
+    def test_their_lists_are_built_in_slices(self):
+        scheduler = self.ann.core.hub.scheduler
+        scheduler.slice_s = -1
+        postponed = []
+        self.patch(scheduler, "run_later", postponed.append)
+        self.join_together()
+        self.all.settle()
+        self.assertEqual(sum(len(guest.receive(kinds.REPLY)) for guest in self.guests), 2)
+        self.assertEqual(len(postponed), 1)
+
+    def test_request_does_not_take_an_earlier_answer(self):
+        tom = self.all.connect(2, "tom")
+        self.all.transports[2].held.add(1)
+        self.ann.send(kinds.PRESENCE, "room", {"count_only": True})
+        self.all.settle()
+        self.ask(tom, kinds.SUBSCRIBE, "room")
+        seq = self.ann.send(kinds.PRESENCE, "room", {"count_only": True})
+
+        self.all.transports[2].held.clear()
+        self.all.transports[2].carry(1)
+        self.all.settle()
+        self.assertEqual(read(self.ann.reply_to(seq), Members).count, 3)
+
+    def test_silent_node_holds_back_the_next_query_only_briefly(self):
+        self.all.transports[2].held.add(1)
+        self.join_together()
+        self.all.settle(WAIT_S_MAX + 0.1)
+        self.assertEqual(self.ops[2, codec.ASK], 2)
+
+    def test_late_answer_repeats_no_query(self):
+        self.all.transports[2].held.add(1)
+        self.join_together()
+        self.all.settle(WAIT_S_MAX + 0.1)
+        self.all.transports[2].held.clear()
+        self.all.transports[2].carry(1)
+        self.all.settle()
+        self.assertEqual(self.ops[2, codec.ASK], 2)
+        self.assertEqual([len(guest.receive(kinds.REPLY)) for guest in self.guests], [1] * 20)
 
 
 class MemberTests(PresenceTestCase):
