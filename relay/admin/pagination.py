@@ -42,9 +42,7 @@ def name_filter(pattern: str, search: str) -> Callable[[str], bool]:
     return is_match
 
 
-def keys_to_scan(
-    collection: Collection[Any], pattern: str, only: Sequence[str] = (), key_of: Callable[[str], Any] = str
-) -> Iterable[Any]:
+def keys_to_scan(collection: Collection[str], pattern: str, only: Sequence[str] = ()) -> Iterable[str]:
     """Return the keys of ``collection`` that have to be scanned.
 
     Normally, all keys are returned. If ``only`` lists specific names, or ``pattern`` has no wildcards, those names are
@@ -52,23 +50,22 @@ def keys_to_scan(
     """
     if not only and (not pattern or is_pattern(pattern)):
         return collection
-    return [key for key in map(key_of, only or (pattern,)) if key in collection]
+    return [key for key in only or (pattern,) if key in collection]
 
 
 async def select_page(
     clock: IReactorTime,
-    collection: Iterable[Any],
+    collection: Iterable[str],
     predicate: Callable[[str], bool],
     after: str,
     limit: int,
     rank: Callable[[str], int] | None = None,
-    names_of: Callable[[Sequence[Any]], Sequence[str]] = lambda keys: keys,
 ) -> tuple[list[str], str]:
     """Return a page of names and the next cursor, which is "" on the last page.
 
-    ``names_of`` converts the keys in ``collection`` to names. The page holds the first ``limit`` names that satisfy
-    ``predicate`` and follow the cursor ``after``. Names are sorted alphabetically, or by descending ``rank`` if it is
-    given. A cursor stays valid when names are added or removed.
+    The page holds the first ``limit`` names that satisfy ``predicate`` and follow the cursor ``after``. Names are
+    sorted alphabetically, or by descending ``rank`` if it is given. A cursor stays valid when names are added or
+    removed.
     """
     keys = list(collection)
     cursor = decode_cursor(after, rank is not None)
@@ -77,7 +74,7 @@ async def select_page(
         if start:
             await deferLater(clock, 0)
 
-        names = names_of(keys[start : start + SCAN_BATCH_SIZE])
+        names = keys[start : start + SCAN_BATCH_SIZE]
         cutoff = best[limit] if len(best) > limit else None
         candidates = _sort_keys_between(names, rank, cursor, cutoff)
         accepted = [sort_key for sort_key in candidates if predicate(sort_key[1])]

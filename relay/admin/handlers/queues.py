@@ -73,9 +73,6 @@ class QueueOperations:
         matches = name_filter(request.pattern, request.search)
         now_ms = self._queues.registry.now_ms()
 
-        def names_of(keys: Sequence[tuple[str, str]]) -> list[str]:
-            return [name for queue_realm, name in keys if queue_realm == realm]
-
         def rank(name: str) -> int:
             queue = all_queues.get((realm, name))
             if queue is None:
@@ -86,12 +83,11 @@ class QueueOperations:
 
         names, next_cursor = await select_page(
             self._hub.clock,
-            keys_to_scan(all_queues, request.pattern, caller.only_rows, lambda name: (realm, name)),
+            keys_to_scan(self._queues.registry.by_realm.get(realm, ()), request.pattern, caller.only_rows),
             lambda name: matches(name) and is_allowed(caller.name_permissions, "manage", "queue", name),
             request.after,
             request.limit,
             None if request.order == "name" else rank,
-            names_of,
         )
 
         if request.order == "overdue":

@@ -167,7 +167,7 @@ class RealmDeletion:
 
     async def _delete_local_data(self, request: DeleteRealm, caller: Caller) -> RealmDeleted:
         realm = caller.realm
-        names = [name for queue_realm, name in self._router.queues.registry.queues if queue_realm == realm]
+        names = list(self._router.queues.registry.by_realm.get(realm, ()))
         await self._for_each(names, partial(self._empty_queue, caller))
         async for channels in self._stored.all_names(realm):
             await self._for_each(channels, partial(self._purge_history, realm))

@@ -37,26 +37,41 @@ class RealmListOperation:
         dispatcher.register(LIST_REALMS, self._list)
 
     async def _list(self, request: ListRealms, caller: Caller) -> RealmPage:
-        usage = await self._measure(caller)
+        histories = await self._stored.count_by_realm()
+        last_values = await self._count_last_values(caller)
+        sessions = {name: len(realm.sessions) for name, realm in self._hub.realms.items() if realm.sessions}
+        all_names = {*sessions, *self._router.queues.registry.by_realm, *histories, *last_values}
         matches = name_filter("", request.search)
 
         def is_listed(name: str) -> bool:
             is_nameable = re.match(REALM_PATTERN, name) is not None  # relay keeps its own data in realms that are not.
             return is_nameable and caller.realm in ("", name) and matches(name)
 
-        candidates = keys_to_scan(usage, "", caller.only_rows)
+        candidates = keys_to_scan(all_names, caller.realm, caller.only_rows)
         names, next_cursor = await select_page(self._hub.clock, candidates, is_listed, request.after, request.limit)
-        rows = tuple(RealmShown(name=name, **usage[name]) for name in names)
+        queues = await self._measure_queues(names)
+        rows = tuple(
+            RealmShown(
+                name=name,
+                sessions=sessions.get(name, 0),
+                histories=histories[name],
+                last_values=last_values.get(name, 0),
+                **queues[name],
+            )
+            for name in names
+        )
         return RealmPage(realms=rows, next=next_cursor, missing=self._stored.list_omissions())
 
-    async def _measure(self, caller: Caller) -> dict[str, Counter[str]]:
-        """Return what each realm uses in this process, by the fields of ``RealmShown``."""
-        usage: dict[str, Counter[str]] = defaultdict(Counter)
-        for name, realm in self._hub.realms.items():
-            if realm.sessions:
-                usage[name]["sessions"] = len(realm.sessions)
+    async def _count_last_values(self, caller: Caller) -> dict[str, int]:
+        last_values = self._router.last_values
+        return await last_values.count_by_realm() if last_values.is_in_memory or not caller.forwarded else {}
 
-        for queues in batched(list(self._router.queues.registry.queues.values()), QUEUES_PER_STEP, strict=False):
+    async def _measure_queues(self, realms: list[str]) -> dict[str, Counter[str]]:
+        """Return what the queues of these realms use in this process, by the fields of ``RealmShown``."""
+        by_realm = self._router.queues.registry.by_realm
+        all_queues = [queue for realm in realms for queue in by_realm.get(realm, {}).values()]
+        usage: dict[str, Counter[str]] = defaultdict(Counter)
+        for queues in batched(all_queues, QUEUES_PER_STEP, strict=False):
             for queue in queues:
                 used = usage[queue.realm]
                 used["queues"] += 1
@@ -64,11 +79,4 @@ class RealmListOperation:
                 used["dead"] += queue.dead
                 used["queue_bytes"] += queue.bytes
             await deferLater(self._hub.clock, 0)
-
-        for name, count in (await self._stored.count_by_realm()).items():
-            usage[name]["histories"] = count
-        last_values = self._router.last_values
-        if last_values.is_in_memory or not caller.forwarded:
-            for name, count in (await last_values.count_by_realm()).items():
-                usage[name]["last_values"] = count
         return usage

@@ -89,6 +89,7 @@ class QueueRegistry:
     Attributes:
         queues: The queues that have messages or consumers, by realm and stored name. The *stored name* is the queue's
             name in the store, such as ``$inbox.ann`` for an inbox.
+        by_realm: The same queues, so that work for one realm need not visit those of the others.
         freshness, holders: None unless other processes share the queues.
     """
 
@@ -102,6 +103,7 @@ class QueueRegistry:
         self.losses = hub.losses
         self.counts = QueueCounts(hub)
         self.queues: dict[tuple[str, str], Queue] = {}
+        self.by_realm: dict[str, dict[str, Queue]] = {}
         self._inbox_count = 0
         self.dead_letters = DeadLetters(hub, publish)
         self.loader = QueueLoader(self)
@@ -227,6 +229,7 @@ class QueueRegistry:
         if key in self.queues:
             self.ready_realms.recall(self.queues[key])
         self.queues[key] = queue
+        self.by_realm.setdefault(queue.realm, {})[queue.name] = queue
         self._expiry.start()
 
     def check_room_for_metered_sender(self) -> None:
@@ -242,6 +245,9 @@ class QueueRegistry:
         """Unregister a queue that has neither messages nor consumers, or that another node now leads."""
         if self.queues.get((queue.realm, queue.name)) is queue:
             del self.queues[queue.realm, queue.name]
+            del self.by_realm[queue.realm][queue.name]
+            if not self.by_realm[queue.realm]:
+                del self.by_realm[queue.realm]
             self.ready_realms.recall(queue)
             if is_inbox(queue.name):
                 self._inbox_count -= 1
