@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 import beside
+import features
 import last_values
 from bulk_rows import Row, Side, measure, run_client, start
 from last_values import BODY, LOAD_S_MAX, ROOT, put_all
@@ -173,6 +174,7 @@ ROWS: Final = {
     "batch": batch_row(),
     "batch-workers": batch_row("workers"),
     "batch-cluster": batch_row("cluster"),
+    **features.ROWS,
 }
 
 

@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -28,7 +28,15 @@ async def main():
 asyncio.run(main())
 """
 
-Side = tuple[Deployment, Round]
+
+@attrs.frozen
+class Supply:
+    """A workload that uses up its data. ``add_round`` gives the servers the data of a further round, and returns it."""
+
+    add_round: Callable[[], Awaitable[Round]]
+
+
+Side = tuple[Deployment, Round | Supply]
 Prepare = Callable[[AsyncExitStack, Path, int], Awaitable[Side]]
 """Starts and fills the servers of a checkout, for one size of a row."""
 
@@ -54,7 +62,7 @@ class Row:
 
 def start(stack: AsyncExitStack, source: Path, on: str = "single", **sections: object) -> tuple[Deployment, Backend]:
     stores = stack.enter_context(deployments.redis_server()).servers if on == "redis" else []
-    sections["api"] = {"this_machine": "operate"}
+    sections.setdefault("api", {"this_machine": "operate"})
     if on == "workers":
         sections["workers"] = 2
     for redis in stores:
@@ -80,4 +88,26 @@ async def measure(name: str, row: Row, sources: dict[str, Path], rounds: int) ->
                     sides[label] = await row.prepare(stack, source, size)
             for label, prepare in row.peers.items():
                 sides[label] = await prepare(stack, size)
-            await last_values.compare(f"{name}, {size} {row.unit}", sides, rounds, row.count or size)
+            # One more round warms up, and another finds the stalls.
+            supplied = {label: await supply_rounds(*side, rounds + 2) for label, side in sides.items()}
+            await last_values.compare(f"{name}, {size} {row.unit}", supplied, rounds, row.count or size)
+            await report_stall(*next(iter(supplied.values())))
+
+
+async def supply_rounds(deployment: Deployment, workload: Round | Supply, count: int) -> tuple[Deployment, Round]:
+    """Return a side that can run ``count`` rounds."""
+    if not isinstance(workload, Supply):
+        return deployment, workload
+    rounds = iter([await workload.add_round() for _ in range(count)])
+    return deployment, lambda: next(rounds)()
+
+
+async def report_stall(deployment: Deployment, run_round: Round) -> None:
+    """Print the longest stall of any node in a round of its own, because watching for stalls has a cost too."""
+    with ExitStack() as stack:
+        stalls_s = [stack.enter_context(last_values.watching_for_stalls(node)) for node in deployment.servers]
+        await asyncio.sleep(last_values.SETTLE_S)
+        await run_round()
+        await asyncio.sleep(last_values.SETTLE_S)
+    longest_s = max(stall_s.get_obj().value for stall_s in stalls_s)
+    print(f"  {'longest stall':16} {1000 * longest_s:9.1f} ms of processor time", flush=True)

@@ -155,6 +155,7 @@ def relay(
     is_mesh: bool = False,
     colocates_leaders: bool = False,
     data_groups: int = 0,
+    mqtt: Mapping[str, object] | None = None,
     **sections: Any,
 ) -> Iterator[Deployment]:
     """Run relay with default settings, apart from its listeners and two kinds of history.
@@ -165,6 +166,7 @@ def relay(
         is_mesh: Whether several nodes form a mesh instead of a cluster.
         colocates_leaders: Whether a cluster keeps its leaders on one node. A revision without that option ignores it.
         data_groups: A cluster's number of data groups, or 0 for the default. A revision without that option ignores it.
+        mqtt: The MQTT settings of the listener ``tcp``.
         sections: Further sections of the configuration.
     """
     is_colocated = colocates_leaders and (source / "relay/cluster/multiraft/colocation.py").exists()
@@ -182,7 +184,7 @@ def relay(
                     "protocols": ["http", "websocket", "centrifuge"],
                     "tls": {"certificate": certificate, "key": key},
                 },
-                "tcp": {"protocols": ["relay", "mqtt"]},
+                "tcp": {"protocols": ["relay", "mqtt"], "mqtt": mqtt or {}},
                 "ws": {"protocols": ["http", "websocket"]},
                 "http": {"protocols": ["admin"]},
             }
@@ -515,6 +517,17 @@ def mosquitto() -> Iterator[Deployment]:
         with Server([program, "-c", "mosquitto.conf"], {"tcp": f"tcp://{LOCAL}:{port}"}, directory) as server:
             version = peers.mosquitto_version(program)
             yield Deployment("Mosquitto", version, [server], {"tcp": "mqtt"}, issue=lambda user: password)
+
+
+@contextlib.contextmanager
+def plain_mosquitto() -> Iterator[Deployment]:
+    """Run Mosquitto for anonymous clients, with no limits on the messages of a session. It stores nothing."""
+    program, port = peers.executable("mosquitto"), free_port()
+    settings = f"listener {port} {LOCAL}\nallow_anonymous true\nlog_type error\nset_tcp_nodelay true\n"
+    with temp_directory() as directory:
+        (directory / "mosquitto.conf").write_text(settings + "max_queued_messages 0\nmax_inflight_messages 100\n")
+        with Server([program, "-c", "mosquitto.conf"], {"tcp": f"tcp://{LOCAL}:{port}"}, directory) as server:
+            yield Deployment("Mosquitto", peers.mosquitto_version(program), [server], {"tcp": "mqtt"})
 
 
 # --- applications in Python -------------------------------------------------------------------------------------------
