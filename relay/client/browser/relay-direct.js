@@ -314,8 +314,7 @@ export class Direct extends EventTarget {
   }
 
   _endWithoutPath() {
-    const cleanReason = this.client.state === "closed" ? "closed here" : "the other side has left";
-    this._end(this._relayError?.message ?? cleanReason, this._relayError);
+    this._end(this._relayError?.message ?? "the other side has left", this._relayError);
   }
 
   _use(path) {
@@ -604,7 +603,7 @@ export class Directs extends Map {
     client.addEventListener("reset", () => this.forEach((direct) => direct._interrupt()));
     client.addEventListener("closed", ({ detail }) => {
       const error = detail.name === "normal" ? undefined : client._farewell(detail);
-      this.forEach((direct) => direct._unreachable(error));
+      this.forEach((direct) => direct._end(error?.message ?? "closed here", error));
     });
   }
 

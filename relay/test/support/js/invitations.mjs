@@ -126,6 +126,19 @@ async function directPathEndsWithItsPermission() {
   }
 }
 
+async function directPathEndsWithItsClient() {
+  const [caller, callee] = [await clientOf("leaving"), await clientOf("staying")];
+  await callee.onDirect(() => {});
+  const direct = await caller.direct("staying");
+  let isConnectionClosed = false;
+  Object.assign(direct, { path: "direct", connection: { close: () => (isConnectionClosed = true) } });
+  const ends = [];
+  direct.addEventListener("closed", ({ detail }) => ends.push(detail));
+  caller.close();
+  assert.deepEqual(ends, [{ reason: "closed here", error: undefined }]);
+  assert.ok(isConnectionClosed);
+}
+
 async function callerWhoLacksCallRunsNoProcedure() {
   const standby = await clientOf("standby");
   await standby.register("refund", () => "done");
@@ -134,6 +147,7 @@ async function callerWhoLacksCallRunsNoProcedure() {
 }
 
 await directPathEndsWithItsPermission();
+await directPathEndsWithItsClient();
 await callerWhoLacksCallRunsNoProcedure();
 await invitationOfALostSessionStartsNoConversation();
 await falsyVerdictDeclines();
