@@ -34,6 +34,7 @@ from relay.errors import (
     LimitExceeded,
     RemoteProtocolError,
     Unauthenticated,
+    Unsupported,
 )
 from relay.util.cycles import weak_callback
 from relay.wire import kinds, names
@@ -63,6 +64,7 @@ FOSSIL: Final = "fossil"
 """The delta format that the SDKs support."""
 PUSH_FIELDS: Final = ("recoverable", "positioned", "epoch", "offset", "data")
 """The fields of a subscribe result that are included in a subscribe push."""
+SEND_UNSUPPORTED: Final = "relay discards the messages of Centrifuge's send; use rpc or publish instead"
 
 
 class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
@@ -119,7 +121,9 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
                     raise CentrifugeProtocolError(BAD_COMMAND, "connect must be the first command, and sent only once")
                 elif type(request) is commands.Connect:
                     yield from self._connect(id_, request)
-                elif type(request) is not commands.Send:  # That command has no reply, and is discarded.
+                elif type(request) is commands.Send:  # That command has no reply, so only the operator can be told.
+                    self.line.rejected(Unsupported(SEND_UNSUPPORTED), kinds.PUSH)
+                else:
                     yield from self._requests.translate_command(id_, request)
         except RemoteProtocolError as error:
             self.failed = error

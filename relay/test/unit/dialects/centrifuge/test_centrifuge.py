@@ -296,6 +296,14 @@ class SessionTests(SynchronousTestCase):
                     self.node.core.pass_time(1)
                 self.assertIn({}, client.receive())
 
+    def test_send_is_listed_as_a_rejection(self) -> None:
+        rejections = []
+        self.node.door.listener_context.on_dropped = lambda label, *_: rejections.append(label)
+        client = self.node.client()
+        client.send({"send": {"data": 1}})
+        self.assertEqual(rejections, ["unsupported"])
+        self.assertEqual((client.receive(), client.closed), ([], 0))
+
     def test_close_code_controls_reconnect(self) -> None:
         """The SDK reconnects after codes up to 3499, except for 1009."""
         for reason, code in (
