@@ -613,9 +613,8 @@ export class Directs extends Map {
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
   }
 
-  /** Starts accepting the invitations of clients that send files, by default in place of an earlier handler. */
-  takeFiles(handler, keepsApplication = false) {
-    if (!keepsApplication) this._application = null; // A page may rely on this to stop admitting callers.
+  /** Starts accepting the invitations of clients that send files. */
+  takeFiles(handler) {
     this._fileReceiver = { handler, accept: () => true };
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
   }

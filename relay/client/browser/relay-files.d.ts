@@ -54,8 +54,6 @@ export interface ReceiveOptions {
   onProgress?: (progress: Progress) => void;
   /** Whether to accept direct paths. The default is true. */
   direct?: boolean;
-  /** Whether an earlier `onDirect` handler stays in place. By default, accepting direct paths removes it. */
-  keepOnDirect?: boolean;
 }
 
 export interface Receiver {

@@ -390,7 +390,7 @@ export async function receiveFiles(client, options) {
   client.own.set("file.cancel", (mark, call) => receiver.cancel(call.from.user, mark));
   if (options.direct ?? true) {
     const called = (direct) => direct.register("file.data", (piece) => receiver.take(direct.user, piece, direct.path));
-    (await client._conversations()).takeFiles(called, options.keepOnDirect);
+    (await client._conversations()).takeFiles(called);
   }
   return receiver;
 }

@@ -35,6 +35,7 @@ BROKEN_ON_PURPOSE = {
     "command python -m relay.core.fastpath.check": "`python -m relay.core.fastpath.check`",
     "configuration deploy/defaults-1.yaml": "`defaults_version` or `--defaults` with 0 or 1",
     "configuration deploy/docker/relay.yaml": "`confined: false`, as in copies of the image's file",
+    "browser relay-files.d.ts keepOnDirect": "`keepOnDirect`",
 }
 """Maps each deliberate break to words from its upgrade step in the changelog. Empty it after a release.
 

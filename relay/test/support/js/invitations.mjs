@@ -52,21 +52,11 @@ async function applicationKeepsAnInvitationThatMentionsAFile() {
   assert.equal(taken.length, 1);
 }
 
-async function fileReceiverRemovesAnEarlierHandler() {
-  const receiver = await receiverOf("liz");
-  const taken = [];
-  await receiver.onDirect((direct) => taken.push(direct));
-  (await receiver._conversations()).takeFiles(() => {});
-  await sendTo("liz");
-  await assert.rejects(ann.direct("liz"), /declined/);
-  assert.equal(taken.length, 0);
-}
-
-async function fileReceiverCanKeepAnEarlierHandler() {
+async function fileReceiverKeepsAnEarlierHandler() {
   const receiver = await receiverOf("una");
   const taken = [];
   await receiver.onDirect((direct) => taken.push(direct));
-  (await receiver._conversations()).takeFiles(() => {}, true);
+  (await receiver._conversations()).takeFiles(() => {});
   await sendTo("una");
   (await ann.direct("una")).close();
   assert.equal(taken.length, 1);
@@ -154,8 +144,7 @@ await falsyVerdictDeclines();
 await strictAccessCannotBeTurnedOff();
 await fileDoesNotDisturbAnApplication();
 await applicationKeepsAnInvitationThatMentionsAFile();
-await fileReceiverRemovesAnEarlierHandler();
-await fileReceiverCanKeepAnEarlierHandler();
+await fileReceiverKeepsAnEarlierHandler();
 await applicationIsSkippedForAReceiverThatDeclaresNothing();
 await laterAttemptAsksForTheServersAgain();
 for (const client of clients) await client.close();
