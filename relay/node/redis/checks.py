@@ -28,7 +28,7 @@ from relay.util.reactor_interface import IReactor
 log = Logger()
 
 RECHECK_S: Final = 5.0
-RECHECK_SYNC_S: Final = 60.0
+RECHECK_DURABILITY_S: Final = 60.0
 POLL_S: Final = 0.02
 NO_INFO: Final = (
     "Redis does not permit INFO, so a restart cannot be detected; all histories therefore get a new epoch whenever a "
@@ -49,12 +49,12 @@ class RedisCheck:
     """One check of the Redis of ``config``. It has connections of its own, because it subscribes on them.
 
     Attributes:
-        missing_sync: The warning, if any, that Redis does not sync its writes to disk.
+        durability_risks: The warnings that Redis may evict data, or does not sync its writes to disk.
     """
 
     def __init__(self, config: Config, reactor: IReactor) -> None:
         assert config.redis is not None
-        self.missing_sync = ""
+        self.durability_risks: list[str] = []
         self._settings = config.redis
         self._reactor = reactor
         self._prefix = f"{key_prefix(config.redis)}:"
@@ -121,8 +121,9 @@ class RedisCheck:
         if self._settings.expect_sync:
             appendfsync = await _read_appendfsync(primary)
             if warning := describe_missing_sync(primary.info, appendfsync, self._settings.wait_aof):
-                self.missing_sync = warning
                 warnings.append(warning)
+        self.durability_risks = _unique([*self.durability_risks, *warnings])
+
         if self._settings.wait_replicas == "connected" and primary.replicas.required_count:
             if await requirements.find_refusals(primary, Access(self._prefix, requirements.WAIT_REPLICAS)):
                 warnings.append(NO_WAIT)
@@ -173,7 +174,7 @@ class RedisCheckService(NodeService):
         self._node = node
         self._client = node[RedisClientService].client
         self._findings = Findings()
-        self._missing_sync = ""
+        self._durability_risks: list[str] = []
         self._checked_logins: list[str] | None = None
         self._next_check_s = 0.0
         self._checking: Deferred[None] | None = None
@@ -187,8 +188,8 @@ class RedisCheckService(NodeService):
             return
         logins = [primary.login_id for primary in self._client.primaries]
         is_outdated = logins != self._checked_logins or self._findings.errors
-        may_sync_now = self._missing_sync and now_s >= self._next_check_s + RECHECK_SYNC_S
-        if may_sync_now or (is_outdated and now_s >= self._next_check_s):
+        may_be_durable_now = self._durability_risks and now_s >= self._next_check_s + RECHECK_DURABILITY_S
+        if may_be_durable_now or (is_outdated and now_s >= self._next_check_s):
             self._checked_logins = logins
             self._next_check_s = now_s + RECHECK_S
             self._checking = Deferred.fromCoroutine(self._check())
@@ -206,7 +207,7 @@ class RedisCheckService(NodeService):
 
         previous = self._findings
         self._findings = findings
-        self._missing_sync = check.missing_sync
+        self._durability_risks = check.durability_risks
         for message in findings.errors:
             if message not in previous.errors:
                 log.error("{message}", message=message)
@@ -218,8 +219,8 @@ class RedisCheckService(NodeService):
         """Report what the latest check found missing, and what writes have found."""
         for message in self._findings.errors:
             yield Problem("redis", message)
-        if self._missing_sync:
-            yield Problem("durability", self._missing_sync)
+        for message in self._durability_risks:
+            yield Problem("durability", message)
 
         confirmers = [primary.confirmer for primary in self._client.primaries if primary.confirmer is not None]
         if any(confirmer.lacks_wait for confirmer in confirmers):

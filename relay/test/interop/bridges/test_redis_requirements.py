@@ -222,6 +222,16 @@ class NodeTests(SynchronousTestCase):
         self.node.wait_until(lambda: "appendonly yes" in self.readiness())
         self.assertEqual(self.node.metrics()['relay_problems{kind="durability"}'], 1)
 
+    def test_eviction_is_a_problem(self):
+        self.redis.call("CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", "volatile-lru")
+        set_user(self.redis, "relay +xadd")
+        self.node.config |= STORE
+        self.node.config["redis"]["expect_sync"] = False
+        self.node.start()
+        self.node.wait_until(lambda: "maxmemory-policy noeviction" in self.node.log)
+        self.assertIn("maxmemory-policy noeviction", self.readiness())
+        self.node.wait_until(lambda: self.node.metrics().get('relay_problems{kind="durability"}') == 1)
+
     def check_config(self, *options):
         self.node.write_config()
         completed = run_relay("config", "check", "--json", *options, str(self.node.file))
