@@ -252,16 +252,27 @@ class BackupProcedures:
         return {"backup": backup, "size": origin.size + sum(sizes.values()), "missing": missing}
 
     async def _open_nodes(self, backup: str, stale: bool, log_bytes_max: int) -> tuple[dict[int, int], list[str]]:
-        """Have the nodes open their snapshots. Return the size of each, and why the others are missing."""
+        """Have the nodes open their snapshots. Return the size of each, and what the backup will lack."""
         sizes = {}
         missing = []
+
+        def omit(data: str, remedy: str) -> None:
+            if not stale:
+                raise errors.Unavailable(f"the backup would lack {data}; {remedy}, or use --stale")
+            missing.append(data)
+
         for node, result in (await self._nodes.open_all(backup, log_bytes_max)).items():
             if isinstance(result, errors.RelayError):
-                missing.append(f"the pending events, last-seen times and stored files of node {node} ({result})")
-            else:
-                sizes[node] = result
-        if missing and not stale:
-            raise errors.Unavailable(f"the backup would lack {missing[0]}; start or remove that node, or use --stale")
+                data = f"the pending events, last-seen times and stored files of node {node} ({result})"
+                omit(data, remedy="start or remove that node")
+                continue
+
+            sizes[node] = result.size
+            # While the whole cluster waits for an import, the stores refuse the backup, even a stale one.
+            is_serving = self._slots is None or self._slots.is_serving
+            if result.unfinished_import and is_serving:
+                data = f"the data that node {node} has yet to import ({result.unfinished_import})"
+                omit(data, remedy="wait until its problem `import` has ended")
         return sizes, missing
 
     async def _read_keys(self, stale: bool) -> list[AnyKeyRecord]:

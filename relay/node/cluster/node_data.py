@@ -2,7 +2,7 @@
 
 The node that serves a backup has every node open a snapshot, and then reads one after another::
 
-    backup.open     backup, log_bytes_max ─▶ size
+    backup.open     backup, log_bytes_max ─▶ a ``Snapshot``
     backup.read     backup, size ─▶ the next encoded records; empty at the end
     backup.close    backup
 
@@ -20,13 +20,14 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from relay import errors
 from relay.config import Config
 from relay.core.internode.interfaces import PeerRequests
 from relay.interfaces.backup_records import FileRecord, LastSeenRecord, OutboxRecord, Record, SlotRecord
+from relay.interfaces.problems import Problem
 from relay.interfaces.records import QueuePut
 from relay.node.cluster.record_stream import RecordStream
 from relay.node.data_layout import slots_directory
@@ -53,12 +54,25 @@ MARKER: Final = "import.node-data"
 BackupId = Annotated[str, Meta(pattern=r"^[\w-]+\Z")]
 
 
+class Snapshot(Struct, frozen=True):
+    """Describes the snapshot that a node has opened.
+
+    Attributes:
+        size: Its estimated size in bytes.
+        unfinished_import: The node's problem ``import``, or "". A backup lacks what has yet to be imported.
+    """
+
+    size: int
+    unfinished_import: str
+
+
 class NodeSnapshots:
     """Serves the snapshots of this node's own data, and asks the other nodes for theirs.
 
     Args:
         members: Returns the cluster's permanent nodes.
         is_stopping: Returns whether this node has begun to stop.
+        problems: Returns this node's problems with the cluster.
         in_thread: Runs a blocking function in another thread.
     """
 
@@ -68,6 +82,7 @@ class NodeSnapshots:
         requests: PeerRequests,
         members: Callable[[], Iterable[NodeId]],
         is_stopping: Callable[[], bool],
+        problems: Callable[[], Iterable[Problem]],
         in_thread: Callable[..., Awaitable[Any]],
         clock: IReactorTime,
     ) -> None:
@@ -75,6 +90,7 @@ class NodeSnapshots:
         self._requests = requests
         self._members = members
         self._is_stopping = is_stopping
+        self._problems = problems
         self._in_thread = in_thread
         self._clock = clock
         self._streams: dict[str, tuple[RecordStream, IDelayedCall]] = {}
@@ -85,12 +101,12 @@ class NodeSnapshots:
 
     # --- asking all nodes ---------------------------------------------------------------------------------------------
 
-    async def open_all(self, backup: str, log_bytes_max: int) -> dict[NodeId, int | errors.RelayError]:
-        """Have every node open a snapshot, and return its estimated size or its error."""
+    async def open_all(self, backup: str, log_bytes_max: int) -> dict[NodeId, Snapshot | errors.RelayError]:
+        """Have every node open a snapshot, and return its description or the node's error."""
         linked = [process for process in self._requests.peers() if not worker_of(process)]
         nodes = sorted({self._requests.node, *self._members(), *linked})
-        sizes = await self._requests.call_each(nodes, OPEN, (backup, log_bytes_max), int, ANSWER_S)
-        return dict(zip(nodes, sizes, strict=True))
+        snapshots = await self._requests.call_each(nodes, OPEN, (backup, log_bytes_max), Snapshot, ANSWER_S)
+        return dict(zip(nodes, snapshots, strict=True))
 
     async def read_from(self, node: NodeId, backup: str, size: int) -> bytes:
         """Return the next bytes of a node's snapshot. Raises ``RelayError``."""
@@ -115,7 +131,7 @@ class NodeSnapshots:
         for backup in list(self._streams):
             self._close(backup)
 
-    async def _open(self, backup: str, log_bytes_max: int) -> int:
+    async def _open(self, backup: str, log_bytes_max: int) -> Snapshot:
         if len(self._streams) >= SNAPSHOTS_MAX:
             raise errors.Full(f"it is already part of {SNAPSHOTS_MAX} backups")
         stream, size = await self._run_in_thread(_open_snapshot, self._config, backup, log_bytes_max)
@@ -124,7 +140,8 @@ class NodeSnapshots:
             stream.close()
             raise errors.Unavailable("it is stopping")
         self._streams[backup] = stream, self._clock.callLater(IDLE_S, self._close, backup)
-        return int(size)
+        imports = (problem.message for problem in self._problems() if problem.kind == "import")
+        return Snapshot(size, unfinished_import=next(imports, ""))
 
     async def _read(self, backup: str, size: int) -> bytes:
         if backup not in self._streams:

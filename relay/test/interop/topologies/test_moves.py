@@ -1,6 +1,7 @@
 """Moves a site with every kind of stored data to a cluster and to Redis, and restores it from backups."""
 
 import asyncio
+import shutil
 import socket
 import sqlite3
 import sys
@@ -11,6 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
 from relay.node.data_layout import slots_directory
+from relay.store.sqlite.tools.export import RESTORE
 from relay.test.campaigns.cluster_backup import start, wait_until_ready
 from relay.test.interop.topologies import stored_kinds
 from relay.test.interop.topologies.stored_kinds import (
@@ -39,9 +41,13 @@ from relay.test.support.servers.redis_process import RedisProcess
 STEP_S = 180
 
 
-def run_command(*arguments):
+def try_command(*arguments):
     command = [sys.executable, "-m", "relay", *map(str, arguments)]
-    result = forking.run(command, env=inherited(), timeout=STEP_S)
+    return forking.run(command, env=inherited(), timeout=STEP_S)
+
+
+def run_command(*arguments):
+    result = try_command(*arguments)
     assert result.returncode == 0, result.stderr
 
 
@@ -249,3 +255,35 @@ async def use_up_job_numbers(node):
 async def write_key(node):
     async with await connect(node.tcp) as client:
         return await client.keys.put("stock", "17")
+
+
+class UnfinishedImportTests(SynchronousTestCase):
+    """Node 2 has data that the running cluster lacks. It is a backup, whose import can never finish there."""
+
+    def setUp(self):
+        self.cluster = ClusterProcesses(2)
+        self.addCleanup(self.cluster.close)
+        first, second = self.cluster.nodes.values()
+        start(first, second)
+        wait_until_ready(first, second)
+        earlier = first.folder / "earlier.backup"
+        run_command("cluster", "backup", earlier, "--url", first.tcp)
+
+        second.stop()
+        shutil.copy(earlier, slots_directory(second.config["data"]) / RESTORE)
+        second.start()
+        wait_until_ready(first, second)
+
+    def back_up(self, *options):
+        first = self.cluster.nodes[1]
+        return try_command("cluster", "backup", first.folder / "later.backup", "--url", first.tcp, *options)
+
+    def test_backup_is_refused(self):
+        result = self.back_up()
+        self.assertNotEqual(result.returncode, 0)
+        self.assertRegex(result.stderr, "node 2 has yet to import .*wait until its problem `import` has ended")
+
+    def test_stale_backup_says_what_it_lacks(self):
+        result = self.back_up("--stale")
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertIn("lacks the data that node 2 has yet to import", result.stderr)

@@ -506,7 +506,9 @@ class BackupTests(ImportCase):
         config = Config(cluster=Cluster(name="c"))
         in_thread = self.in_thread(node)
         requests = LoopbackRequests(node)
-        nodes = NodeSnapshots(self.node_config, requests, lambda: self.members, bool, in_thread, member.keys.clock)
+        nodes = NodeSnapshots(
+            self.node_config, requests, lambda: self.members, bool, list, in_thread, member.keys.clock
+        )
         procedures = BackupProcedures(
             config, member.keys, list, paths, in_thread, lambda: NOW_MS / 1000, dict, nodes, member.slots
         )
@@ -637,7 +639,7 @@ class BackupTests(ImportCase):
         contents = []
         for node in (1, 2):
             clock = cluster.nodes[node].keys.clock
-            snapshots = NodeSnapshots(config, LoopbackRequests(node), list, bool, self.in_thread(node), clock)
+            snapshots = NodeSnapshots(config, LoopbackRequests(node), list, bool, list, self.in_thread(node), clock)
             self.addCleanup(snapshots.stop)
             self.run_coroutine(snapshots.open_all("nightly", 1 << 30))
             contents.append(self.run_coroutine(snapshots.read_from(node, "nightly", 1000)))
