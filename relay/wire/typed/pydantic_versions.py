@@ -26,21 +26,32 @@ def stops_early_in_dictionaries() -> bool:
     return _parse(_loaded_version()) >= (2, 12)
 
 
+def describe_unchecked(cls: type) -> str:
+    """Return a sentence with the remedy if ``cls`` or one of its bases comes from pydantic 1, and otherwise ""."""
+    if _has_base_in(cls, "pydantic.v1."):
+        return "relay does not check the types and constraints of pydantic.v1; use those of pydantic 2"
+    version = _loaded_version()
+    if version and not is_usable() and _is_from_pydantic(cls):
+        return f"relay does not check the types and constraints of pydantic {version}; {_REMEDY}"
+    return ""
+
+
 def warn_if_untested(cls: type) -> None:
     """Log a warning, once, if ``cls`` or one of its bases comes from an untested version of pydantic."""
-    modules = [str(base.__module__) for base in cls.__mro__]
-    if any(module.startswith("pydantic.v1.") for module in modules):
-        _warn_once("relay does not check the types and constraints of pydantic.v1; use those of pydantic 2")
-        return
-
     version = _loaded_version()
-    is_from_pydantic = any(module.startswith(("pydantic.", "annotated_types")) for module in modules)
-    if not (is_from_pydantic or hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__pydantic_model__")):
-        return
-    if not is_usable():
-        _warn_once(f"relay does not check the types and constraints of pydantic {version}; {_REMEDY}")
-    elif not OLDEST_TESTED <= _parse(version) < FIRST_UNTESTED:
+    if warning := describe_unchecked(cls):
+        _warn_once(warning)
+    elif _is_from_pydantic(cls) and not OLDEST_TESTED <= _parse(version) < FIRST_UNTESTED:
         _warn_once(f"relay is not tested with pydantic {version}, but validates with it; if that fails, {_REMEDY}")
+
+
+def _is_from_pydantic(cls: type) -> bool:
+    is_dataclass = hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__pydantic_model__")
+    return is_dataclass or _has_base_in(cls, "pydantic.", "annotated_types")
+
+
+def _has_base_in(cls: type, *module_prefixes: str) -> bool:
+    return any(str(base.__module__).startswith(module_prefixes) for base in cls.__mro__)
 
 
 def _loaded_version() -> str:

@@ -14,7 +14,8 @@ from typing import Any, Final
 import msgspec
 
 from relay.errors import ConfigError
-from relay.wire.typed.pydantic_bodies import belongs_to_pydantic, find_validator, is_field_info
+from relay.wire.typed.pydantic_bodies import belongs_to_pydantic, find_validator, is_field_info, is_model_class
+from relay.wire.typed.pydantic_versions import describe_unchecked
 from relay.wire.typed.results.fields import Field, declared_defaults, fields_of, is_record_class
 from relay.wire.typed.results.shapes import UNRESOLVED_SHAPE, AliasShape, RecordShape, Shape, shape_of
 from relay.wire.typed.type_hints import is_custom_class, parts_of
@@ -56,6 +57,7 @@ def _collect(gaps: Iterator[str]) -> list[str]:
 
 
 def _find_parameter_gaps(name: str, annotation: Any, default: Any) -> Iterator[str]:
+    yield from _find_pydantic_1([default, *parts_of(annotation)])
     if is_field_info(default) and default.metadata:
         yield f"relay ignores the Field() that is the default of its parameter {name}; move it into Annotated[...]"
     yield from alias_gaps(name, [default, *getattr(annotation, "__metadata__", ())])
@@ -73,6 +75,15 @@ def _find_parameter_gaps(name: str, annotation: Any, default: Any) -> Iterator[s
                 f"{name}; use pydantic's Field there"
             )
     yield from _find_ignored_decorators(annotation)
+
+
+def _find_pydantic_1(parts: list[Any]) -> Iterator[str]:
+    """Find the types and constraints of pydantic 1 among ``parts``, and among the defaults of their fields."""
+    records = [part for part in parts if is_record_class(part) and not is_model_class(part)]
+    defaults = [default for record in records for default in declared_defaults(record)]
+    for part in parts + defaults:
+        if gap := describe_unchecked(part if isinstance(part, type) else type(part)):
+            yield gap
 
 
 def _find_result_gaps(annotation: Any) -> Iterator[str]:

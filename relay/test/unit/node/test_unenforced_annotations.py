@@ -6,6 +6,7 @@ import json
 from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
 
 import msgspec
+import pydantic
 from pydantic import BaseModel, Field, RootModel, field_serializer, field_validator
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -130,6 +131,30 @@ class FindingTests(SynchronousTestCase):
     def test_alias_that_repeats_the_name_is_no_gap(self):
         self.assertEqual(self.gaps_of(Annotated[int, Field(alias="body")]), [])
         self.flushWarnings()
+
+    def test_constraint_of_pydantic_1(self):
+        self.patch(pydantic, "VERSION", "1.10.22")
+        (gap,) = self.gaps_of(list[Positive])
+        self.assertIn("constraints of pydantic 1.10.22", gap)
+
+    def test_default_of_the_bundled_pydantic_1(self):
+        # The real package does not support the latest versions of Python.
+        field_info = type("FieldInfo", (), {"__module__": "pydantic.v1.fields"})
+        (gap,) = parameter_gaps(inspect.Parameter("count", inspect.Parameter.KEYWORD_ONLY, default=field_info()))
+        self.assertIn("constraints of pydantic.v1", gap)
+
+    def test_default_of_pydantic_1_in_a_dataclass(self):
+        @dataclasses.dataclass
+        class Item:
+            count: int = Field(gt=0)
+
+        self.patch(pydantic, "VERSION", "1.10.22")
+        (gap,) = self.gaps_of(Item)
+        self.assertIn("constraints of pydantic 1.10.22", gap)
+
+    def test_pydantic_1_that_is_only_imported_is_no_gap(self):
+        self.patch(pydantic, "VERSION", "1.10.22")
+        self.assertEqual(self.gaps_of(Annotated[int, msgspec.Meta(gt=0)]), [])
 
     def test_msgspec_constraint_in_a_model(self):
         class Model(BaseModel):
