@@ -50,7 +50,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.core.auth.grant import permit_from_lists
 from relay.core.auth.sources import source_name
 from relay.core.auth.verification import IdentifyToken, Purpose, verify_bearer_token
-from relay.core.identity import Identity
+from relay.core.identity import Identity, UnverifiedToken
 from relay.core.internode.interfaces import PeerRequests
 from relay.core.permissions import Permissions, backend_permissions
 from relay.core.sessions.internal_session import METHOD
@@ -414,20 +414,22 @@ class ApiKeyAuthenticator:
         if caller.expires_at is not None and self._wall() >= caller.expires_at:
             raise Expired("the login has expired (api.login_s)")
 
-    def identify_subscriber(self, request: Request) -> Identity | str | Awaitable[Identity | str]:
+    def identify_subscriber(
+        self, request: Request
+    ) -> Identity | UnverifiedToken | Awaitable[Identity | UnverifiedToken]:
         """Authenticate a request that subscribes to channels through ``/events``.
 
         Returns:
             One of three values, depending on who sent the request. For an API caller with the ``read`` permission, the
             result is an ``Identity``. For an ordinary client, it is the client's token, which has not been verified
-            yet. For an anonymous client, it is "".
+            yet. For an anonymous client, that token is "".
 
         Raises:
             HttpError: If the key is invalid or lacks the permission.
         """
         scheme, key = _split_authorization(request.get(b"authorization") or b"")
         if scheme == b"bearer" and key.count(b".") == TOKEN_DOTS:
-            return key.decode("ascii", "replace")
+            return UnverifiedToken(key.decode("ascii", "replace"))
         if scheme or TICKET in request.query:
             result = self.identify_caller(request, client=True)
             return _as_subscriber(result) if isinstance(result, Caller) else self._await_subscriber(result)
@@ -436,10 +438,10 @@ class ApiKeyAuthenticator:
         if caller is None and request.caller.local:
             caller = self._callers_by_source.get(THIS_MACHINE)
         if caller is None or "read" not in caller.permissions:
-            return ""
+            return UnverifiedToken()
         return _as_subscriber(caller)
 
-    async def _await_subscriber(self, pending_caller: Awaitable[Caller]) -> Identity | str:
+    async def _await_subscriber(self, pending_caller: Awaitable[Caller]) -> Identity | UnverifiedToken:
         return _as_subscriber(await pending_caller)
 
     def cached_caller(self, request: Request) -> Caller | None:
@@ -629,13 +631,14 @@ def with_trace_context(caller: Caller, request: Request) -> Caller:
     return attrs.evolve(caller, trace=trace)
 
 
-def _as_subscriber(caller: Caller) -> Identity | str:
+def _as_subscriber(caller: Caller) -> Identity | UnverifiedToken:
     """Return the client token of a caller that subscribes through ``/events``, or an ``Identity`` if it has no token.
 
     Raises ``HttpError`` if a caller without a token lacks the ``read`` permission.
     """
     if caller.token:
-        return caller.token  # The core verifies it again, because it may have been revoked since.
+        # The core verifies it again, because it may have been revoked since.
+        return UnverifiedToken(caller.token, caller.login_id)
     if "read" not in caller.permissions:
         reason = f"{caller.name} may not read: /events needs a key with the role read, operate or admin"
         raise HttpError(HTTPStatus.FORBIDDEN, reason)

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import attrs
 
 if TYPE_CHECKING:
     from relay.core.permissions import Permissions
     from relay.wire._http_hooks import SubscriptionDetails
+
+
+class UnverifiedToken(NamedTuple):
+    """A client's token that the core has yet to verify, or "" for none. See ``Identity`` for ``login_id``."""
+
+    token: str = ""
+    login_id: str = ""
 
 
 @attrs.frozen(eq=False)
@@ -64,6 +71,8 @@ class Identity:
         client_claim: The ``client`` claim of a subscription token, which can name the only session that may use it.
         subscription_details: Those of ``subscriptions`` whose options the client's protocol may choose, by channel.
         extended_for_s: The lifetime that a refresh hook last gave the session, or None. relay sets it.
+        login_id: Identifies the login to the HTTP API through which its token was presented, or is "". Signing out of
+            that login ends the session. relay sets it.
     """
 
     user: str
@@ -108,6 +117,7 @@ class Identity:
     client_claim: str = ""
     subscription_details: dict[str, SubscriptionDetails] | None = None
     extended_for_s: float | None = None
+    login_id: str = ""
 
     @property
     def source_kind(self) -> str:

@@ -314,6 +314,8 @@ class DialectProtocol:
 
         If the protocol sets it before sending the hello, the core does not authenticate the client.
         """
+        self.login_id = ""
+        """The ``login_id`` for the client's identity, if its token has come through a login to the HTTP API."""
         self.refused: RelayError | None = None
         """The reason the core rejected the client, set just before the goodbye."""
         self.frame_bytes_max = FRAME_BYTES_MAX_AT_FIRST

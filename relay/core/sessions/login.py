@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
+import attrs
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -123,6 +124,9 @@ class PendingLogin:
     def _accept(self, verdict: Verdict) -> None:
         self._connection.authentication = None
         self._identity = record_wamp_login(verdict.identity_for(Purpose.LOGIN), self._hello, self._peer)
+        machine = self._peer.machine
+        if machine is not None and machine.login_id:
+            self._identity = attrs.evolve(self._identity, login_id=machine.login_id)
         # Step 6 checks this again, but by then step 5 may have ended the device's session on another node.
         check_wamp_login(self._hub.config, self._identity)
         self._device = self._identity.device or self._hello.device

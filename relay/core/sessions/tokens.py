@@ -52,8 +52,9 @@ class TokenIndex:
     def watch(self, session: Session) -> None:
         """Start tracking a session. Call this whenever it gets a new identity."""
         identity = session.identity
-        if identity.token_id:
-            self._by_token.setdefault((identity.realm, identity.token_id), {})[session] = None
+        for token_id in (identity.token_id, identity.login_id):
+            if token_id:
+                self._by_token.setdefault((identity.realm, token_id), {})[session] = None
         if identity.owner != identity.user:
             self._by_original_user.setdefault((identity.realm, identity.owner), {})[session] = None
         self._start_timer(session, paced=True)
@@ -62,7 +63,11 @@ class TokenIndex:
         """Stop tracking a session. Call this before its identity changes, and when it ends."""
         self._cancel_timer(session)
         identity = session.identity
-        for index, name in ((self._by_token, identity.token_id), (self._by_original_user, identity.owner)):
+        for index, name in (
+            (self._by_token, identity.token_id),
+            (self._by_token, identity.login_id),
+            (self._by_original_user, identity.owner),
+        ):
             sessions = index.get((identity.realm, name))
             if sessions is not None:
                 sessions.pop(session, None)

@@ -9,12 +9,13 @@ position in the second, and offset 4 in the third.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, Raw
 
 from relay import errors
+from relay.core.identity import Identity, UnverifiedToken
 from relay.core.rpc.pending_calls import error_of
 from relay.dialects.base import ListenerSettings, SharedEncoding
 from relay.dialects.http_streaming import HttpStreamProtocol
@@ -25,9 +26,6 @@ from relay.http.sse import HEARTBEAT, ServerSentEvent, encode
 from relay.wire import kinds, names
 from relay.wire.handshake import Goodbye, Login, Position, Subscribed, SubscribeOptions, read, write
 from relay.wire.message import Message
-
-if TYPE_CHECKING:
-    from relay.core.identity import Identity
 
 EVENTS: Final = "events"
 LINES: Final = "lines"
@@ -225,15 +223,17 @@ class EventStreamProtocol(HttpStreamProtocol):
         self,
         setting: ListenerSettings,
         request: EventStreamRequest,
-        token: str,
-        identity: Identity | None,
+        credential: Identity | UnverifiedToken,
         start: bytes,
         refusal: Refusal,
     ) -> None:
         super().__init__(setting)
         self._request = request
-        self._token = token
-        self.identity = identity
+        if isinstance(credential, UnverifiedToken):
+            self._token, self.login_id = credential
+        else:
+            self._token = ""
+            self.identity = credential
         self._response_head = start
         self.refusal = refusal
         self._format = FORMATS[request.format != EVENTS]

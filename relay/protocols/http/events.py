@@ -24,7 +24,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from relay.core.identity import Identity
+from relay.core.identity import Identity, UnverifiedToken
 from relay.errors import RelayError
 from relay.http.message import JSON, NO_STORE, Headers, HttpError, Response, RouteLimits
 from relay.http.query import known_parameters
@@ -66,7 +66,7 @@ The epoch may be sent back to the client, so it must be safe both in an SSE line
 """
 FALSE: Final = ("0", "false", "no")
 
-Identify = Callable[[Request], Identity | str | Awaitable[Identity | str]]
+Identify = Callable[[Request], Identity | UnverifiedToken | Awaitable[Identity | UnverifiedToken]]
 """Authenticates a request. It returns either an identity or a client token that the core must still verify.
 
 The token is "" if the request has no credentials.
@@ -106,10 +106,8 @@ class EventsEndpoint:
         options = parse_request(request, settings.event_channels_max, settings.poll_s_max)
 
         credential = self._identify(request)
-        if not isinstance(credential, Identity | str):
+        if not isinstance(credential, Identity | UnverifiedToken):
             credential = await credential
-        token = credential if isinstance(credential, str) else ""
-        identity = None if isinstance(credential, str) else credential
 
         content_type = FORMATS[options.format != EVENTS].content_type
         if request.method == "HEAD":
@@ -121,7 +119,7 @@ class EventsEndpoint:
             return response
 
         start = b"" if options.format == POLL else encode_stream_head(content_type, headers)
-        adapter = EventStreamProtocol(listener_context, options, token, identity, start, refusal)
+        adapter = EventStreamProtocol(listener_context, options, credential, start, refusal)
         if options.format == POLL:
             return await self._poll(request, adapter, options, headers)
         return streaming_response(request, adapter)

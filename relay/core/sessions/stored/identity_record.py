@@ -11,7 +11,7 @@ from relay.config.auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 
-LOCAL_FIELDS: Final = ("plugin_index", "is_helper", "plugin_name", "client_claim", "subscription_details")
+LOCAL_FIELDS: Final = ("plugin_index", "is_helper", "plugin_name", "client_claim", "subscription_details", "login_id")
 """The fields that hold only in the process that has set them."""
 FIELDS: Final = tuple(field.name for field in attrs.fields(Identity) if field.name not in LOCAL_FIELDS)
 JSON_KEYS: Final = {"info": "info_json", "meta": "meta_json", "extra": "extra_json"}

@@ -24,6 +24,11 @@ class TurnClaims(NamedTuple):
     key_id: str = ""
     authenticated_at: float | None = None
 
+    @property
+    def login_id(self) -> str:
+        """Always "", because only event streams have one, and they cannot ask for TURN credentials."""
+        return ""
+
 
 def key_id_of(key: bytes) -> str:
     """Return the public name of a node's random key."""

@@ -9,16 +9,19 @@ from twisted.internet.defer import Deferred
 from relay.admin.auth import WRONG_KEY_DELAY_S, hash_of
 from relay.admin.grpc.service import GrpcAdminService
 from relay.admin.handlers.revocations import RevocationOperations
+from relay.admin.rest import problems
 from relay.admin.rest.api import RestApi
 from relay.admin.schema import traces
 from relay.config.api import Api, ApiKey
-from relay.http.site import Route
+from relay.http.site import Route, Site
 from relay.http2.status import UNAUTHENTICATED, GrpcError
+from relay.protocols.http.events import EventsEndpoint
 from relay.test.support.fixtures.api import REMOTE_CLIENT, ApiCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, token
 from relay.test.support.fixtures.events import KEYS, READER, EventsNode
 from relay.test.support.fixtures.http import DeferredHandler, HttpConversation
+from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.majula_web import WebCase
 
 KEY = "relay_" + "k" * 43
@@ -165,6 +168,47 @@ class DerivedCredentialTests(ApiCase):
             end()
             self.core.pass_time(2)
             self.assertEqual(self.failureResultOf(waiting, GrpcError).value.code, UNAUTHENTICATED)
+
+    def open_events(self, credential):
+        endpoint = EventsEndpoint(self.node.keys.identify_subscriber, problems.from_error, problems.from_http_error)
+        door = ListenerHarness("http", site=Site(endpoint.routes()))
+        door.listener_context.gate = self.core.gate
+        request = f"GET /events?channel=news HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {credential}\r\n\r\n"
+        door.connect().feed(request.encode())
+        self.core.pass_time(0.1)
+
+    def test_events_stream_of_a_token_holder_ends_with_a_sign_out(self):
+        credential = token("ann", role="read")
+        key = self.login(credential)
+        for each in (credential, self.login(credential)):
+            self.open_events(each)
+        others = set(self.core.hub.sessions)
+        for each in (key, self.ticket(key)):
+            self.open_events(each)
+        self.assertEqual(len(self.core.hub.sessions), 4)
+
+        self.node.reload(api=API)
+        self.sign_out(key)
+        self.assertEqual(set(self.core.hub.sessions), others)
+
+    def test_sign_out_refuses_an_events_stream_that_is_still_opening(self):
+        key = self.login(token("ann", role="read"))
+        identify = self.node.keys.identify_subscriber
+
+        async def identify_and_sign_out(request):
+            credential = await identify(request)
+            self.sign_out(key)
+            return credential
+
+        self.patch(self.node.keys, "identify_subscriber", identify_and_sign_out)
+        self.open_events(key)
+        self.assertEqual((self.status(key), self.core.hub.sessions), (401, {}))
+
+    def test_events_stream_of_a_login_ends_with_its_token(self):
+        self.open_events(self.login(token("ann", role="read", jti="one")))
+        self.assertEqual(len(self.core.hub.sessions), 1)
+        self.node.revoke(token="one")
+        self.assertEqual(self.core.hub.sessions, {})
 
     def test_events_stream_ends_with_its_key(self):
         events = EventsNode()
