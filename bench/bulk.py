@@ -1,9 +1,10 @@
-"""Measures the operations on many items or bytes, small and large, beside another revision and NATS's key-value store.
+"""Measures the operations on many items or bytes, small and large, beside another revision and other servers.
 
     bin/compile bench/bulk.py REVISION [--only ROW…] [--rounds 3]
 
-A cost is the processor time of the servers, without PostgreSQL's, or that of the JavaScript client. A ratio above 1
-means that this checkout is cheaper. NATS reads the same number of values of the same size, with a watch.
+A cost is the processor time of the servers, without PostgreSQL's, or that of the JavaScript client. For a test with a
+fresh node, it is the elapsed time. A ratio above 1 means that this checkout is cheaper. NATS reads the same number of
+values of the same size, with a watch.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Final
 
 import beside
 import features
+import fresh_nodes
 import last_values
 from bulk_rows import Row, Side, measure, run_client, start
 from last_values import BODY, LOAD_S_MAX, ROOT, put_all
@@ -189,17 +191,21 @@ def measure_javascript(sources: dict[str, Path]) -> None:
             print(f"  {name:16} {costs_us[-1]:9.1f} µs  ({costs_us[-1] / costs_us[0]:.2f})", flush=True)
 
 
+OTHER_ROWS: Final = {"javascript": measure_javascript, "fresh-nodes": fresh_nodes.measure}
+"""The rows that measure something other than servers."""
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("revision")
-    parser.add_argument("--only", nargs="+", choices=[*ROWS, "javascript"], default=[*ROWS, "javascript"])
+    parser.add_argument("--only", nargs="+", choices=[*ROWS, *OTHER_ROWS], default=[*ROWS, *OTHER_ROWS])
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     revision, folder = beside.sources(options.revision, BUILD)
     sources = {"this checkout": ROOT, revision: folder}
     for row in options.only:
-        if row == "javascript":
-            measure_javascript(sources)
+        if row in OTHER_ROWS:
+            OTHER_ROWS[row](sources)
         else:
             asyncio.run(measure(row, ROWS[row], sources, options.rounds))
 
