@@ -55,17 +55,18 @@ def keys_to_scan(collection: Collection[str], pattern: str, only: Sequence[str] 
 
 async def select_page(
     clock: IReactorTime,
-    collection: Iterable[str],
+    collection: Iterable[Any],
     predicate: Callable[[str], bool],
     after: str,
     limit: int,
     rank: Callable[[str], int] | None = None,
+    names_of: Callable[[Sequence[Any]], Sequence[str]] = lambda keys: keys,
 ) -> tuple[list[str], str]:
     """Return a page of names and the next cursor, which is "" on the last page.
 
-    The page holds the first ``limit`` names that satisfy ``predicate`` and follow the cursor ``after``. Names are
-    sorted alphabetically, or by descending ``rank`` if it is given. A cursor stays valid when names are added or
-    removed.
+    ``names_of`` converts the keys in ``collection`` to names. The page holds the first ``limit`` names that satisfy
+    ``predicate`` and follow the cursor ``after``. Names are sorted alphabetically, or by descending ``rank`` if it is
+    given. A cursor stays valid when names are added or removed.
     """
     keys = list(collection)
     cursor = decode_cursor(after, rank is not None)
@@ -74,7 +75,7 @@ async def select_page(
         if start:
             await deferLater(clock, 0)
 
-        names = keys[start : start + SCAN_BATCH_SIZE]
+        names = names_of(keys[start : start + SCAN_BATCH_SIZE])
         cutoff = best[limit] if len(best) > limit else None
         candidates = _sort_keys_between(names, rank, cursor, cutoff)
         accepted = [sort_key for sort_key in candidates if predicate(sort_key[1])]
