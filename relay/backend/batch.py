@@ -132,7 +132,10 @@ class BatchSending:
     def fail(self, error: errors.RelayError) -> None:
         """Give up after the latest request has failed as a whole, so that no later message overtakes its messages."""
         self._results += [error] * len(self._current)
-        not_sent = errors.Unavailable(f"not sent, because an earlier request has failed: {error}", outcome="not_done")
+        # With a wrong key, for example, a retry of the rest would be in vain too.
+        is_temporary = error.temporary or not isinstance(error, errors.Unauthenticated | errors.Denied)
+        reason = f"not sent, because an earlier request has failed: {error}"
+        not_sent = errors.Unavailable(reason, temporary=is_temporary, outcome="not_done")
         self._results += [not_sent] * (len(self._steps) - len(self._results))
 
     def results(self) -> list[Result]:

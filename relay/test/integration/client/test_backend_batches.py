@@ -77,6 +77,14 @@ class BatchTests(SynchronousTestCase):
         )
         self.assertEqual(self.waiting_in("jobs"), 2000)
 
+    def test_wrong_key_is_not_temporary_for_the_later_requests(self):
+        backend = self.enterContext(Backend(self.server.http_url, api_key="wrong"))
+        batch = backend.batch()
+        for number in range(1001):
+            batch.enqueue("jobs", number)
+        results = self.assertRaises(BatchError, backend.send, batch).results
+        self.assertEqual({result.temporary for result in results}, {False})
+
     def test_async_back_end_sends_in_its_realm(self):
         async def send():
             async with self.server.async_backend.realm("acme") as acme:
