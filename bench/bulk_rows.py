@@ -1,4 +1,4 @@
-"""What the rows of ``bulk.py`` share: their description, their servers, and how one is measured."""
+"""Describes the rows of ``bulk.py``, starts their servers, and measures them."""
 
 from __future__ import annotations
 
