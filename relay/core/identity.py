@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -11,10 +11,11 @@ if TYPE_CHECKING:
     from relay.wire._http_hooks import SubscriptionDetails
 
 
-class UnverifiedToken(NamedTuple):
+@attrs.frozen
+class UnverifiedToken:
     """A client's token that the core has yet to verify, or "" for none. See ``Identity`` for ``login_id``."""
 
-    token: str = ""
+    token: str = attrs.field(default="", repr=False)
     login_id: str = ""
 
 

@@ -230,7 +230,8 @@ class EventStreamProtocol(HttpStreamProtocol):
         super().__init__(setting)
         self._request = request
         if isinstance(credential, UnverifiedToken):
-            self._token, self.login_id = credential
+            self._token = credential.token
+            self.login_id = credential.login_id
         else:
             self._token = ""
             self.identity = credential
