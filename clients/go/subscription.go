@@ -182,7 +182,7 @@ type Subscription struct {
 	start            Position
 	recovered        bool
 	patternsSince    uint64 // replayed events from before this Unix time in ms are not for the client's patterns
-	logoutGeneration int    // the session in which a logout last made it ask for a new token
+	tokenGeneration  int    // the session in which it asked for its latest renewed token
 	renewsOffline    bool   // whether a new token has had to wait for a connection, so that the old one may have expired
 	// lastValues has the undelivered last value of each channel with a history. It is in the mailbox too.
 	lastValues map[string]*wireFrame
@@ -383,10 +383,9 @@ func (s *Subscription) recovers(err error) bool {
 	if s.opts.tokenSource == nil {
 		return false
 	}
-	// A logout ends the session too, so one new token for each session is enough.
-	if generation := s.client.session.generation; isLogout(err) && s.logoutGeneration != generation {
-		s.logoutGeneration = generation
-	} else if !errors.Is(err, ErrExpired) {
+	// A logout ends the session too, so asking again cannot improve on a token that was requested in this session.
+	predatesSession := s.tokenGeneration != s.client.session.generation
+	if !errors.Is(err, ErrExpired) && !(isLogout(err) && predatesSession) {
 		return false
 	}
 	notify(s.tokenDue)

@@ -200,12 +200,15 @@ func (s *Subscription) renewTokens() {
 		case <-s.ctx.Done():
 			return
 		}
+		c.mu.Lock()
+		generation := c.session.generation
+		c.mu.Unlock()
 		token, err := s.opts.tokenSource.fetch(s.ctx, c.opts.connectTimeout)
 		c.mu.Lock()
 		switch {
 		case s.ctx.Err() != nil:
 		case err == nil:
-			s.opts.Token = token
+			s.opts.Token, s.tokenGeneration = token, generation
 			s.joinLocked()
 		case isRefusal(err):
 			s.failLocked(err)

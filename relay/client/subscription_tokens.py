@@ -49,8 +49,8 @@ class TokenRenewer:
         self._is_subscribed = self._is_fetching = self._is_stopped = False
         self._is_replacing_expired = False
         """True from the moment that a token is reported as expired until the server accepts its replacement."""
-        self._sent_on: int | None = None
-        """The number of the connection on which the latest token was sent, or None if it had to wait for one."""
+        self._requested_on: int | None = None
+        """The number of the connection during which the latest token was requested, or None if there was none."""
 
     def renew(self) -> None:
         """Get a token and send it to the server."""
@@ -72,8 +72,8 @@ class TokenRenewer:
         self._schedule(self._interval_s)
 
     def expired(self, error: RelayError) -> None:
-        """Replace a token that has ended. Give up if it was a replacement itself, unless an outage has delayed it."""
-        if self._is_replacing_expired and self._sent_on == self._driver.core.link.attempt:
+        """Replace a token that has ended. Give up if it was a replacement itself, unless it predates the connection."""
+        if self._is_replacing_expired and self._requested_on == self._driver.core.link.attempt:
             self._fail(error)
         else:
             self._is_replacing_expired = True
@@ -85,8 +85,11 @@ class TokenRenewer:
         self._schedule(None)
 
     async def _renew(self) -> None:
+        link = self._driver.core.link
+        requested_on = link.attempt if link.state == "ready" else None
         try:
             token = await self._driver.fetch_token(self._source)
+            self._requested_on = requested_on
             if not self._is_stopped:
                 self._driver.run(lambda now: self._send(token, now))
         except RelayError as error:
@@ -110,8 +113,6 @@ class TokenRenewer:
         options = registry.options_of(subscription.name, subscription) or self._options
         options = msgspec.structs.replace(options, token=token)
         self._is_token_new = True
-        link = self._driver.core.link
-        self._sent_on = link.attempt if link.state == "ready" else None
         if self._is_subscribed:
             # ``retained`` stays set for the next session. It is not sent while the server has the subscription.
             options = msgspec.structs.replace(options, since=None, last=0, since_time=0)

@@ -1,5 +1,6 @@
 """A client that has been given a valid token, or can ask for one, does not give up on one that has ended."""
 
+import asyncio
 import time
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -174,6 +175,14 @@ class LogoutTests(EndedTokenCase):
     async def log_out(self, app):
         await app.observer.call("$admin.token.revoke", {"user": app.name, "issuer_time_us": time.time_ns() // 1000})
 
+    async def wait_for_return(self, app):
+        """Wait until the node has the subscription again. The login may read the history, so events are no proof."""
+
+        async def is_decided():
+            return app.events["ended"] or not await app.has_left()
+
+        await app.until(is_decided)
+
     @in_clients(*ALL, variants=("connected", "offline"))
     async def test_private_channel_returns_after_each_logout(self, app, state):
         await self.start(app)
@@ -184,9 +193,22 @@ class LogoutTests(EndedTokenCase):
             await app.observer.publish(app.name, token_count)
             app.go_online()
             await app.until(lambda sent=token_count: sent in app.events["event"] or app.events["ended"])
-            # The login may read the history, so the event can arrive before the subscription is back.
-            await app.until(lambda count=token_count: app.channel_tokens.issued >= count or app.events["ended"])
+            await self.wait_for_return(app)
             self.assertEqual((app.events["ended"], app.channel_tokens.issued), ([], token_count))
+
+    @in_clients(*ALL)
+    async def test_private_channel_returns_after_a_logout_that_overtakes_its_token(self, app):
+        await self.start(app)
+        app.channel_tokens.release = asyncio.Event()
+        await self.log_out(app)
+        await app.until(lambda: app.channel_tokens.issued == 2)
+
+        await self.log_out(app)
+        await app.until(lambda: app.events["connected"].count(True) >= 3)
+        self.assertTrue(await app.has_left())
+        app.channel_tokens.release.set()
+        await self.wait_for_return(app)
+        await self.assert_continues(app)
 
     @in_clients(*ALL)
     async def test_first_login_tries_later_tokens_until_one_is_new_enough(self, app):

@@ -71,6 +71,7 @@ class TokenEndpoint:
         state: ``up``, ``down``, ``html`` (an error page with the status 200), ``hanging`` or ``signed out``.
         overrides: Further arguments for ``sign``.
         failures: The number of requests that got no token.
+        release: If it is an event, a token that is signed now is sent only once that is set.
     """
 
     def __init__(self, user, channel=None):
@@ -81,6 +82,7 @@ class TokenEndpoint:
         self.state = "up"
         self.failures = 0
         self.issued = 0
+        self.release = None
 
     async def start(self, stack):
         self._stack = stack
@@ -100,6 +102,8 @@ class TokenEndpoint:
         if self.state == "up":
             self.issued += 1
             body = sign(self.user, self.lifetime_s, self.channel, **self.overrides)
+            if self.release is not None:
+                await self.release.wait()
         else:
             self.failures += 1
             body = "<html>Bad gateway</html>"
