@@ -480,8 +480,8 @@ class Auth(Section, frozen=True, kw_only=True):
     required_roles: Annotated[
         tuple[Name, ...],
         Meta(
-            description="roles whose permissions rely on an authorizer or rules; they grant nothing in a realm for "
-            "which `procedures.roles` has no entry"
+            description="roles that grant nothing in a realm for which `procedures.roles` has no entry, even if no "
+            "other realm has rules or an authorizer for them"
         ),
     ] = ()
     anonymous: Anonymous = Anonymous()
@@ -517,7 +517,14 @@ class Auth(Section, frozen=True, kw_only=True):
     ] = 30.0
 
     def lacks_role(self, name: str, realm: str) -> bool:
-        """Return whether ``name`` is one of the ``required_roles``, but does not exist in ``realm``."""
-        if name not in self.required_roles:
+        """Return whether ``realm`` has no entry for the role ``name``, although its permissions rely on one.
+
+        They do if it has rules or an authorizer in another realm, or is one of the ``required_roles``.
+        """
+        procedures = self.procedures
+        if procedures is None:
+            return name in self.required_roles
+        if procedures.find_role(name, realm) is not None:
             return False
-        return self.procedures is None or self.procedures.find_role(name, realm) is None
+        is_checked = any(role.name == name and (role.authorizer or role.rules) for role in procedures.roles)
+        return is_checked or name in self.required_roles

@@ -111,7 +111,7 @@ class SessionRights:
     def _check_role_exists(self, identity: Identity) -> None:
         if self._hub.config.auth.lacks_role(identity.known_as, identity.realm):
             raise errors.Unauthenticated(
-                f"the realm {identity.realm!r} has no role {identity.known_as!r} (auth.required_roles)"
+                f"the realm {identity.realm!r} has no role {identity.known_as!r}; add it to auth.procedures.roles"
             )
 
     def review(self, session: Session, is_restored: bool = False) -> bool:

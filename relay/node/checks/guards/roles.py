@@ -11,7 +11,6 @@ from relay.config.auth import NOTHING, Anonymous, CallOut, Jwt, ListenerAnonymou
 from relay.config.loader.schema import dotted
 from relay.config.loader.suggestions import TYPO_SIMILARITY_MIN
 from relay.core.auth.chain import anonymous_settings_for, credential_settings, external_credential_setting
-from relay.core.auth.dynamic import authorizer_for
 from relay.node.checks.common import FailsOpen
 from relay.node.checks.guards.sections import walk_sections
 from relay.wire.spelling import closest_name
@@ -22,7 +21,6 @@ def role_findings(config: Config) -> Iterator[str]:
     yield from _required_role_warnings(config)
     procedures = config.auth.procedures
     if procedures is not None:
-        yield from _unchecked_realm_warnings(config, procedures)
         yield from _authorizer_findings(config, procedures)
         yield from _permission_warnings(config, procedures)
         yield from _own_check_warnings(config, procedures)
@@ -56,33 +54,6 @@ def _required_role_warnings(config: Config) -> Iterator[str]:
                 f"auth.required_roles: auth.procedures.roles has no entry for {name!r}, so everybody with that role "
                 "is refused; add the entry, or remove the credentials that have the role"
             )
-
-
-def _unchecked_realm_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
-    """Warn about the realms in which a credential has a role that is checked only in other realms."""
-    checked = {role.name for role in procedures.roles if role.authorizer or role.rules}
-    for name, realm in sorted(set(_roles_with_realms(config))):
-        if name not in checked or procedures.find_role(name, realm) is not None:
-            continue
-        if authorizer_for(config.auth, name, realm) is None:
-            yield (
-                f"auth.procedures.roles: the role {name!r} has no entry for the realm {realm!r}, so no authorizer or "
-                "rules narrow its permissions there; add an entry, or list it in auth.required_roles to refuse it"
-            )
-
-
-def _roles_with_realms(config: Config) -> Iterator[tuple[str, str]]:
-    """Yield the role and realm of each credential that names both, and of each listener's guests."""
-    for _, section in walk_sections(config):
-        role = getattr(section, "authrole", "")
-        realm = getattr(section, "realm", "")
-        if role and realm:
-            yield role, realm
-    for listener in (*config.listeners, *config.standby_listeners):
-        anonymous = anonymous_settings_for(config, listener)
-        if anonymous.enabled:
-            for realm in listener.wamp.realms or (listener.realm,):
-                yield anonymous.authrole or "anonymous", realm
 
 
 def _own_check_warnings(config: Config, procedures: Procedures) -> Iterator[str]:

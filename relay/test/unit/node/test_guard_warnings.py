@@ -443,25 +443,5 @@ class ReloadTests(InProcessCase):
 
 
 class MissingRoleTests(GuardCase):
-    def auth(self, *more_roles, **more):
-        roles = [{"name": "staff", "realm": "lab", "authorizer": "app.may"}, *more_roles]
-        return {"static": [ANN | {"authrole": "staff"}], "procedures": {"roles": roles}, **more}
-
-    def test_role_that_is_checked_only_in_another_realm(self):
-        self.assert_warns("no entry for the realm 'default'", auth=self.auth())
-
-    def test_guests_of_a_realm_without_the_role(self):
-        self.assert_warns(
-            "no entry for the realm 'beta'",
-            listeners=listener(protocols=["wamp"], wamp={"realms": ["lab", "beta"]}),
-            auth=self.auth(static=[], anonymous={"authrole": "staff"}),
-        )
-
-    def test_entry_without_checks_is_deliberate(self):
-        self.assert_silent(auth=self.auth({"name": "staff", "realm": "default"}))
-
-    def test_required_role_is_refused_instead(self):
-        self.assert_silent(auth=self.auth(required_roles=["staff"]))
-
     def test_required_role_that_exists_nowhere(self):
         self.assert_warns("everybody with that role is refused", auth={"required_roles": ["staff"]})

@@ -312,7 +312,9 @@ class Logins:
         return authorizer
 
     def lacks_role(self, name, realm):
-        return name in self.auth.get("required_roles", ()) and self.find_role(name, realm) is None
+        checked = {role["name"] for role in self.procedures.get("roles", ()) if {"rules", "authorizer"} & set(role)}
+        needs_entry = name in checked or name in self.auth.get("required_roles", ())
+        return needs_entry and self.find_role(name, realm) is None
 
     def _grant_of_source(self, identity):
         if identity.is_guest:

@@ -115,6 +115,39 @@ class CachedAnswerTests(WampLoginCase):
         self.assertEqual(len(self.calls), 1)
 
 
+class RoleOfAnotherRealmTests(WampLoginCase):
+    """``staff`` is restricted in the realm ``lab``, and Ann has that role in ``default`` too."""
+
+    RULES = ({"uri": "news", "allow": ["publish"]},)
+
+    def start_with(self, *more_roles, **check):
+        self.roles = [{"name": "staff", "realm": "lab", **check}, *more_roles]
+        self.start(wamp_users=[ANN, ANN | {"realm": "lab"}], procedures={"roles": self.roles})
+
+    def test_role_with_rules_is_refused_without_an_entry(self):
+        self.start_with(rules=self.RULES)
+        self.assertIsNone(self.log_in("ticket", "ann", "right"))
+        self.assertIn("the realm 'default' has no role 'staff'", self.refusal)
+
+    def test_role_with_an_authorizer_is_refused_without_an_entry(self):
+        self.start_with(authorizer="app.may")
+        self.assertIsNone(self.log_in("ticket", "ann", "right"))
+
+    def test_entry_without_rules_keeps_the_permissions(self):
+        self.start_with({"name": "staff", "realm": "default"}, rules=self.RULES)
+        self.assertTrue(self.ask(self.log_in("ticket", "ann", "right"), PUBLISH, "other"))
+
+    def test_role_that_nothing_checks_needs_no_entry(self):
+        self.start_with()
+        self.assertTrue(self.ask(self.log_in("ticket", "ann", "right"), PUBLISH, "other"))
+
+    def test_session_is_closed_when_its_entry_is_removed(self):
+        self.start_with({"name": "staff", "realm": "default", "rules": self.RULES}, rules=self.RULES)
+        ann = self.log_in("ticket", "ann", "right")
+        self.node.reconfigure(procedures={"roles": self.roles[:1]})
+        self.assertFalse(self.is_open(ann))
+
+
 class RequiredRoleTests(WampLoginCase):
     def setUp(self):
         self.roles = [{"name": "staff", "realm": realm} for realm in ("default", "lab")]
@@ -125,7 +158,7 @@ class RequiredRoleTests(WampLoginCase):
         self.node.reconfigure(procedures={"roles": self.roles[:1]})
         self.assertIsNotNone(self.log_in("ticket", "ann", "right"))
         self.assertIsNone(self.log_in("ticket", "ann", "right", "lab"))
-        self.assertIn("auth.required_roles", self.refusal)
+        self.assertIn("the realm 'lab' has no role 'staff'", self.refusal)
 
     def test_session_is_closed_when_all_roles_are_removed(self):
         ann = self.log_in("ticket", "ann", "right")
