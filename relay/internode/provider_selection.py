@@ -6,6 +6,7 @@
     random         a random node, weighted by its number of providers
     least_pending  the less loaded of two random nodes, measured by this node's calls in flight per provider
     first, last    the node whose provider registered first or last, by the nodes' clocks
+    standby        as ``first``
     sticky         the node selected by a consistent hash of the call's ordering key, so all callers agree
 
 The chosen node then applies the same policy to its own providers. A literal name takes precedence over a pattern, and a
@@ -26,12 +27,14 @@ from relay.internode.directory import InterestDirectory, RealmDirectory
 from relay.internode.peers import PeerNodes
 from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import kinds
+from relay.wire.control import STANDBY
 from relay.wire.message import Message
 
 LOCAL: Final = 0
 """The value that stands for this node, which has no bit of its own in a bitmask of nodes."""
 ROUND_ROBIN_MAX: Final = 10_000
 """The maximum number of procedures with round-robin state."""
+_POLICIES: Final = (*POLICIES, STANDBY)
 _POLICY_BITS: Final = 8
 _POLICY_MASK: Final = (1 << _POLICY_BITS) - 1
 
@@ -43,7 +46,7 @@ def pack_providers(providers: int, policy: str) -> int:
     """
     if not providers:
         return 0
-    return providers << _POLICY_BITS | POLICIES.index(policy)
+    return providers << _POLICY_BITS | _POLICIES.index(policy)
 
 
 def unpack_policy(providers: dict[NodeMask, int]) -> str:
@@ -52,7 +55,7 @@ def unpack_policy(providers: dict[NodeMask, int]) -> str:
     An unknown policy is treated as ``round_robin``.
     """
     index = next(iter(providers.values())) & _POLICY_MASK
-    return POLICIES[index] if index < len(POLICIES) else "round_robin"
+    return _POLICIES[index] if index < len(_POLICIES) else "round_robin"
 
 
 class ProviderSelector:
@@ -132,7 +135,7 @@ class ProviderSelector:
         match policy:
             case "single":
                 return LOCAL if LOCAL in weights else next(iter(weights))
-            case "first":
+            case "first" | "standby":
                 return min(weights, key=lambda bit: weights[bit])
             case "last":
                 return max(weights, key=lambda bit: weights[bit])

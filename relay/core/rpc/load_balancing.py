@@ -1,6 +1,6 @@
 """Load balancing among the providers of a procedure.
 
-All providers of a procedure must register with the same policy, which is one of ``POLICIES``.
+All providers of a procedure must register with the same policy, which is one of ``POLICIES``, or ``STANDBY``.
 
 A caller can narrow the choice in two ways (see ``sticky_routes``). A call with a *label* goes only to providers that
 registered with that label. A call with an *ordering key* goes to the provider that has bound (claimed) that key, if
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.wire import kinds
+from relay.wire.control import STANDBY
 from relay.wire.error_cases import PolicyConflict
 from relay.wire.message import Message
 
@@ -90,8 +91,10 @@ def choose_provider(
             return available[procedure.cursor % len(available)]
         case "random":
             return available[int(random() * len(available))]
-        case "first" | "last":
-            return available[0 if procedure.policy == "first" else -1]
+        case "first" | "standby":
+            return available[0]
+        case "last":
+            return available[-1]
         case "least_pending":
             return min(available, key=lambda provider: provider.pending)
         case "weighted":
@@ -153,8 +156,8 @@ def advertised_weight(policy: str, providers: Sequence[Registration]) -> int:
     Its meaning depends on the policy. For ``weighted``, it is the providers' total weight. For ``first`` and ``last``,
     it is the registration time of the first or last provider. For any other policy, it is the number of providers.
     """
-    if policy in ("first", "last") and providers:
-        return providers[0 if policy == "first" else -1].since_ms
+    if policy in ("first", "last", STANDBY) and providers:
+        return providers[-1 if policy == "last" else 0].since_ms
     return sum(provider.weight for provider in providers) if policy == "weighted" else len(providers)
 
 
@@ -172,5 +175,7 @@ def check_policy(name: str, current: str, requested: str, *, may_be_same_user: b
     if current == "single":
         remedy = _DEVICE_REMEDY if may_be_same_user else ""
         raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other{remedy}")
+    if current == STANDBY != requested:
+        raise errors.Conflict(f"{name} is provided by a component, which admits no other provider")
     if current and current != requested:
         raise PolicyConflict(f"{name} has providers that share it by the policy {current}")

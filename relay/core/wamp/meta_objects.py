@@ -19,13 +19,14 @@ from relay.dialects.wamp.session_state import WampSessionState
 from relay.dialects.wamp.uris import ESCAPED, SPELLINGS, Spelling, entry_id_of, wamp_id_of
 from relay.wire import names
 from relay.wire.audience import authid_of
+from relay.wire.control import STANDBY
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity
     from relay.core.realm import Realm
     from relay.core.sessions.session import Session
 
-INVOKE: Final = {policy: word for word, policy in POLICIES.items()}
+INVOKE: Final = {policy: word for word, policy in POLICIES.items()} | {STANDBY: "first"}
 """Maps relay's provider policies to WAMP's invocation policies."""
 
 Answer = Any

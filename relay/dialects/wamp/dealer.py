@@ -28,6 +28,7 @@ from relay.dialects.wamp.uris import EXACT, RESERVED_PREFIX
 from relay.wire import kinds
 from relay.wire._call_fields import FROM_WAMP
 from relay.wire.contracts import DISCLOSE
+from relay.wire.control import STANDBY
 from relay.wire.handshake import RegisterOptions
 from relay.wire.message import Fields, Message
 
@@ -195,7 +196,7 @@ class Dealer:
         invoke = options.invoke or SINGLE
         try:
             registration = build_entry(message.procedure, options.match, wamp.spelling)
-            if invoke not in POLICIES:
+            if invoke not in POLICIES and invoke != STANDBY:  # The core decides who may use that one.
                 raise errors.BadBody(f"invoke: one of {', '.join(POLICIES)}, not {invoke!r}")
         except errors.RelayError as error:
             wamp.refuse(Register, message.request, wamp_errors.URIS[error.code], str(error))
@@ -204,7 +205,7 @@ class Dealer:
             wamp.write_message(codes.REGISTERED, message.request, registration.id)
             return NOTHING
 
-        registration_options = RegisterOptions(POLICIES[invoke], concurrency=options.concurrency or 0)
+        registration_options = RegisterOptions(POLICIES.get(invoke, invoke), concurrency=options.concurrency or 0)
         body = b"" if registration_options == RegisterOptions() else msgspec.json.encode(registration_options)
         self.procedures.add_pending(registration)
         seq = wamp.requests.add(Register, message.request, registration)

@@ -24,6 +24,7 @@ from relay.errors import ConfigError, Full
 from relay.node.plugins import import_attribute
 from relay.protocols.in_process import connect_in_process
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.wire.control import STANDBY
 
 if TYPE_CHECKING:
     from twisted.python.failure import Failure
@@ -141,7 +142,7 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
             msg = wamp.Hello(self._realm, msg.roles)
         elif isinstance(msg, wamp.Register) and self._shares_procedures and msg.invoke in (None, "single"):
             # All calls still go to one instance, and those of the other nodes stand by.
-            msg.invoke = "first"
+            msg.invoke = STANDBY
             msg.force_reregister = None
         elif isinstance(msg, wamp.Goodbye):
             self._record_leaving()

@@ -13,7 +13,7 @@ from google.protobuf.wrappers_pb2 import Int32Value
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
-from relay.errors import Denied, NoProvider, ProviderLost, RelayError, Unavailable
+from relay.errors import Conflict, Denied, NoProvider, ProviderLost, RelayError, Unavailable
 from relay.test.interop.peers import application
 from relay.test.support.fixtures.crossbar import ACTIONS, WebSocketClient, endpoint, role, rule
 from relay.test.support.polling import until, wait_until, when_available
@@ -128,6 +128,10 @@ class NodesCase(SynchronousTestCase):
                 return len(pids) == 1 and pids.pop()
 
             active = await until(find_only_instance)
+            for client in clients.values():
+                with self.assertRaises(Conflict):
+                    await client.register("backend.pid", str, policy="first")
+
             (node,) = [node for node in self.nodes if node.pid == active]
             await clients.pop(node).close()
             node.kill()

@@ -193,6 +193,13 @@ class RunningTests(ComponentCase):
         self.settle()
         self.assertEqual(self.wait(client.call("app.greet", "ann")).value, "second ann")
 
+    def test_with_other_nodes_no_client_can_stand_by(self):
+        self.patch(components, "has_other_nodes", lambda config: True)
+        self.start_component(auth=GUESTS)
+        client = self.connect_outside()
+        self.assertRaises(errors.Conflict, self.wait, client.register("app.greet", str, policy="first"))
+        self.assertRaises(errors.BadBody, self.wait, client.register("app.greet", str, policy="standby"))
+
 
 class RoleTests(ComponentCase):
     def assert_may_not_call(self, procedure):
