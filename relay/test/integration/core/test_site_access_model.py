@@ -121,6 +121,10 @@ class DetourModelTests(ModelCase):
             self.machine.address_a_standby(kind, may_call, node=0)
         for pattern, protocol in product(detours.PATTERNS, (RelayClient, WampClient)):
             self.machine.subscribe_under_rules(pattern, protocol, node=0)
+        for realm, protocol in product(("default", "acme"), (RelayClient, WampClient)):
+            self.machine.take_a_role_to_a_realm(realm, protocol, node=0)
+        for name, policy in product(("own", "shared"), ("first", "standby")):
+            self.machine.join_a_component(name, policy, node=0)
         for issuer, claim in product(detours.KEYS, detours.CHANNELS_BY_CLAIM):
             self.machine.try_each_spelling(issuer, claim, node=0)
         self.machine.repeat_a_signed_request(node=0)

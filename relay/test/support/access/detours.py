@@ -2,6 +2,8 @@
 
 - An addressed message says if its sender may not call its name, so that the receiver runs no procedure for it.
 - A role's rules allow a pattern only if they allow every topic that it matches.
+- A role that has rules in one realm is refused in a realm for which it has no entry.
+- A client cannot join a component's procedure, whether or not the component has standbys on other nodes.
 - A subscription token opens one channel, whose spelling its issuer decides.
 - A signed request to an HTTP bridge is accepted once, on whichever node.
 - A view's cursor does not show how often a denied channel has changed.
@@ -29,7 +31,15 @@ from relay.test.support.access.jobs import SECRET, JobNodes
 from relay.test.support.access.strategies import choice, numbers
 from relay.test.support.polling import TIMEOUT_S, wait_until
 
-QUESTIONS = ("procedure by an address", "pattern under rules", "spelling", "signed request", "field of a result")
+QUESTIONS = (
+    "procedure by an address",
+    "pattern under rules",
+    "role in a realm",
+    "joining a component",
+    "spelling",
+    "signed request",
+    "field of a result",
+)
 RESULTS = ("declared", "model", "plain", "card")
 KEYS = {"relay": SECRET, "centrifuge": f"another {SECRET}"}
 CHANNELS_BY_CLAIM = {
@@ -43,7 +53,7 @@ BRIDGE = {"path": "/publish", "kind": "publisher", "key": "shop", "secret": SECR
 
 
 class DetourNodes(JobNodes):
-    """Nodes with an issuer for each spelling, a role with rules, a signed bridge, last values, and a plugin."""
+    """Nodes with an issuer for each spelling, roles with rules, a signed bridge, last values, and application code."""
 
     def __init__(self, topology, python):
         super().__init__(topology, python)
@@ -51,12 +61,13 @@ class DetourNodes(JobNodes):
             {"name": name, "algorithms": ["HS256"], "secret": key, "issuer": name, "channel_spelling": name}
             for name, key in KEYS.items()
         ]
-        role = {"name": "device", "rules": RULES}
+        role = {"name": "device", "realm": "default", "rules": RULES}
         issuers.append(issuers[0] | {"name": "devices", "issuer": "devices", "authrole": "device"})
         for node in self._nodes:
             node.config["auth"] = {"jwt": issuers, "procedures": {"roles": [role]}}
             node.config["channels"] = [{"pattern": "values.*", "retained": True}]
             node.config.setdefault("handlers", {})["plugins"] = [f"{hidden_fields.__name__}:Plugin"]
+            node.config["components"] = [{"classname": f"{__package__}.component:Component"}]
             for listener in node.config["listeners"]:
                 if {"http", "wamp"} <= set(listener.get("protocols", ("http", "wamp"))):
                     listener["wamp"] = {"http_bridges": [BRIDGE]}
@@ -79,6 +90,10 @@ class Receiver(RelayClient):
     def call(self, name):
         """Return the frame that answers a call."""
         return self._request("pull", name, {})
+
+    def join(self, procedure, policy):
+        """Return whether the client becomes a provider of ``procedure``."""
+        return self._request("register", procedure, {"policy": policy})["kind"] == "reply"
 
     def cursor_of(self, pattern):
         """Return the part of a new cursor that follows the view's own key."""
@@ -133,6 +148,24 @@ class DetourMachine(RuleBasedStateMachine):
         if protocol is RelayClient or "**" not in pattern:
             client = self.connect(node, protocol, issuer="devices", permissions={"subscribe": ["**"]})
             self.compare("pattern under rules", pattern in OPEN_PATTERNS, client.subscribe(pattern), pattern)
+
+    @rule(realm=choice("default", "acme"), protocol=choice(RelayClient, WampClient), node=numbers)
+    def take_a_role_to_a_realm(self, realm, protocol, node):
+        client = protocol(secrets.token_hex(8))
+        self.cleanup.callback(client.disconnect)
+        login = Login(token=sign(client.name, "devices", realm=realm, permissions={"subscribe": ["**"]}), realm=realm)
+        try:
+            is_admitted = client.log_in(self.nodes[node], login)
+        except EOFError:
+            is_admitted = False
+        self.compare("role in a realm", realm == "default", is_admitted, realm)
+
+    @rule(name=choice("own", "shared"), policy=choice("first", "first", "standby"), node=numbers)
+    def join_a_component(self, name, policy, node):
+        client = self.connect(node, permissions={"register": ["**"], "call": ["**"]})
+        wait_until(lambda: client.call("component.own")["kind"] == "reply", "the component")
+        is_invited = (name, policy) == ("shared", "first")
+        self.compare("joining a component", is_invited, client.join(f"component.{name}", policy), (name, policy))
 
     @rule(issuer=choice(*KEYS), claim=choice(*CHANNELS_BY_CLAIM), node=numbers)
     def try_each_spelling(self, issuer, claim, node):
