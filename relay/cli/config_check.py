@@ -29,7 +29,7 @@ from relay.node.checks.config import problems, problems_with_plugins
 from relay.node.checks.config_sources import code_overlaps
 from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
-from relay.node.checks.hook_names import misspelt_hook_warnings, misspelt_room_method_warnings
+from relay.node.checks.hook_names import check_hook_names, check_room_method_names
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import IN_USE, check_ports, unwritable_directories
 from relay.node.checks.read_hooks import read_hook_warnings
@@ -99,7 +99,7 @@ def examine(
     warnings += [f"{error}; a node would not start here" for error in missing_rooms]
     warnings += [message for message, _ in notes(config)]
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
-    warnings += [text for plugin in plugins for text in misspelt_hook_warnings(plugin)]
+    warnings += [text for plugin in plugins for text in check_hook_names(plugin)]
     warnings += read_hook_warnings(config, plugins)
     if checks_models:
         try:
@@ -178,7 +178,7 @@ def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
                 room_class = import_attribute(reference, "rooms.classes")
                 room_types = RoomTypes([room_class])
                 types += room_types.parameter_types()
-                warnings += misspelt_room_method_warnings(room_class)
+                warnings += check_room_method_names(room_class)
     refuse_gaps(sorted(gaps))
     return warnings + costly_model_warnings(config.handlers, types)
 
@@ -236,6 +236,7 @@ def _import_rooms(config: Config) -> tuple[list[str], list[ConfigError]]:
         try:
             RoomTypes([*valid_classes, room_class])  # It may have the pattern of an earlier one.
             check_checkpoints(config, RoomTypes([room_class]))
+            check_room_method_names(room_class)
         except ConfigError as error:
             errors.append(str(error))
         else:

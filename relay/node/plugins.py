@@ -6,8 +6,8 @@
 3. The objects that an embedding application has passed to ``RelayService.add_plugin``.
 
 If a module cannot be imported, the node does not start, because its plugin may be the one that checks access. A
-misspelled hook would never be called, so it prevents start-up if its name has one of ``HOOK_PREFIXES``, and otherwise
-gets a warning.
+misspelled hook would never be called, so it prevents start-up if its name has one of ``HOOK_PREFIXES``, or narrowly
+misses that of a guard (``relay.node.checks.hook_names``).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from relay.config import Handlers
 from relay.errors import BadName, ConfigError
 from relay.hooks import HOOKS
 from relay.interfaces import IRelayPlugin
-from relay.node.checks.hook_names import misspelt_hook_warnings
+from relay.node.checks.hook_names import check_hook_names
 from relay.node.checks.plugin_settings import declaration_of
 from relay.node.checks.read_hooks import check_read_hook, has_read_hook
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
@@ -166,5 +166,5 @@ def _check_plugin(plugin: Any) -> None:
             closest = closest_name(attribute, HOOKS)
             hint = f", did you mean {closest!r}?" if closest else ""
             raise ConfigError(f"the plugin {name}: relay has no hook {attribute!r}{hint}")
-    for text in misspelt_hook_warnings(plugin):
+    for text in check_hook_names(plugin):
         log.warn("{sentence}", sentence=text)

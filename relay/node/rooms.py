@@ -23,7 +23,7 @@ from relay.interfaces.problems import Problem
 from relay.node.admission import AdmissionService
 from relay.node.application_start import ApplicationStartService
 from relay.node.checks.costly_models import costly_model_warnings
-from relay.node.checks.hook_names import misspelt_room_method_warnings
+from relay.node.checks.hook_names import check_room_method_names
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
@@ -61,7 +61,7 @@ class RoomService(NodeService):
         self._node = node
         self._type_warnings = costly_model_warnings(handlers, classes.parameter_types())
         for room_type in classes.by_pattern.values():
-            self._type_warnings += misspelt_room_method_warnings(room_type.room_class)
+            self._type_warnings += check_room_method_names(room_type.room_class)
         self.overdue: set[object] = set()
         self.is_draining = False
         self._stop_deadline = node.stop_deadline

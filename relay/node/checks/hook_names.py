@@ -1,4 +1,7 @@
-"""Finds the methods of plugins and rooms whose names narrowly miss that of a hook, so that relay never calls them."""
+"""Finds the methods of plugins and rooms whose names narrowly miss that of a hook, so that relay never calls them.
+
+A misspelt guard would admit everybody, so it is an error. A name that may be a helper's only gets a warning.
+"""
 
 from __future__ import annotations
 
@@ -7,40 +10,56 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from relay.hooks import HOOKS
+from relay.errors import ConfigError
+from relay.hooks import AWAITED, HOOKS
 from relay.rooms import Room
 
 CHECKED_HOOKS: Final = (*(hook for hook in HOOKS if hook != "tick"), "authenticate")
 """Short names such as ``tick`` and ``stop`` are left out, because they are one letter away from many ordinary words."""
 CHECKED_ROOM_METHODS: Final = ("admit", "view")
 """Without these, a room admits everybody and shows its whole state."""
+GUARDS: Final = (*AWAITED, "authenticate", *CHECKED_ROOM_METHODS)
 
-_ORDINARY_NAME: Final = re.compile(r"_.*|accepts|accent|authenticate[ds]|sessions_.*|.*_messages|admin|admits|views")
+_ORDINARY_NAME: Final = re.compile(
+    r"_.*|accepts|accent|authenticate[ds]|sessions_.*|.*_messages|adit|admi[nx]|admits|vie[ds]?|views"
+)
 
 
-def misspelt_hook_warnings(plugin: Any) -> Iterator[str]:
-    """Yield a warning for each method that is one slip away from a hook which the plugin lacks."""
+def check_hook_names(plugin: Any) -> list[str]:
+    """Return warnings about the near misses of hooks that a plugin lacks. Raise ``ConfigError`` for a guard's."""
     attributes = dir(plugin)
     missing_hooks = [hook for hook in CHECKED_HOOKS if hook not in attributes]
-    return _slip_warnings(plugin, f"the plugin {plugin.name}", missing_hooks)
+    return list(_check_names(plugin, f"the plugin {plugin.name}", missing_hooks))
 
 
-def misspelt_room_method_warnings(room_class: type[Room]) -> Iterator[str]:
-    """Yield a warning for each method that is one slip away from a guard which the room does not override."""
+def check_room_method_names(room_class: type[Room]) -> list[str]:
+    """Like ``check_hook_names``, for the guards that a room does not override."""
     missing_hooks = [name for name in CHECKED_ROOM_METHODS if getattr(room_class, name) is getattr(Room, name)]
-    return _slip_warnings(room_class, f"the room {room_class.__name__}", missing_hooks)
+    return list(_check_names(room_class, f"the room {room_class.__name__}", missing_hooks))
 
 
-def _slip_warnings(owner: Any, label: str, missing_hooks: list[str]) -> Iterator[str]:
+def _check_names(owner: Any, label: str, missing_hooks: list[str]) -> Iterator[str]:
     for attribute in dir(owner):
         if attribute in missing_hooks or _ORDINARY_NAME.fullmatch(attribute):
             continue
         for hook in missing_hooks:
             if _is_slip(attribute, hook) and inspect.isroutine(inspect.getattr_static(owner, attribute, None)):
-                yield (
+                message = (
                     f"{label}: relay never calls {attribute!r}; did you mean the hook {hook!r}? "
                     "If not, begin its name with an underscore"
                 )
+                if hook in GUARDS and not _may_be_deliberate(attribute, hook):
+                    raise ConfigError(message)
+                yield message
+
+
+def _may_be_deliberate(name: str, hook: str) -> bool:
+    """Return whether a near miss follows a habit of naming, as ``Accept``, ``aauthenticate`` and ``view2`` do."""
+    if hook in name.lower():
+        return name != hook + hook[-1]
+    if name.islower():
+        return name.count("_") > hook.count("_")  # It consists of other words, such as ``v_new``.
+    return name.lower() != hook.replace("_", "")  # ``beforeRead`` is the hook, but ``beforeReady`` need not be.
 
 
 def _is_slip(name: str, hook: str) -> bool:

@@ -1,19 +1,22 @@
-"""Tests the warning about misspelt hooks."""
+"""Tests the errors and warnings about misspelt hooks."""
 
 import json
 
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cli.config_check import examine
 from relay.config import Handlers
-from relay.node.checks.hook_names import misspelt_room_method_warnings
+from relay.errors import ConfigError
+from relay.node.checks.hook_names import check_room_method_names
 from relay.node.plugins import load_plugins
 from relay.rooms import Room
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.scenarios.config_commands import CommandCase
 
 SITE = {"handlers": {"discover": False, "plugins": [f"{__name__}:Shop"]}, "rooms": {"classes": [f"{__name__}:Club"]}}
-SITE_SLIPS = ["the plugin shop: relay never calls 'acept'", "the room Club: relay never calls 'admitt'"]
+SITE_SLIPS = ["the plugin shop: relay never calls 'Accept'", "the room Club: relay never calls 'view2'"]
+OPEN_SITE = {"handlers": {"discover": False}, "rooms": {"classes": [f"{__name__}:OpenClub"]}}
 
 
 def method(self):
@@ -22,10 +25,15 @@ def method(self):
 
 class Shop:
     name = "shop"
-    acept = method
+    Accept = method
 
 
 class Club(Room):
+    pattern = "club.*"
+    view2 = method
+
+
+class OpenClub(Room):
     pattern = "club.*"
     admitt = method
 
@@ -42,7 +50,7 @@ def warnings_about(**attributes):
 
 
 class MisspeltHookTests(SynchronousTestCase):
-    def test_slips(self):
+    def test_misspelt_guard_is_refused(self):
         for name, hook in (
             ("acept", "accept"),
             ("accpet", "accept"),
@@ -50,6 +58,15 @@ class MisspeltHookTests(SynchronousTestCase):
             ("authentikate", "authenticate"),
             ("befor_publish", "before_publish"),
             ("beforePublish", "before_publish"),
+        ):
+            error = self.assertRaises(ConfigError, warnings_about, **{name: method})
+            self.assertIn(f"plugin shop: relay never calls {name!r}; did you mean the hook {hook!r}?", str(error))
+
+    def test_other_near_misses_get_a_warning(self):
+        for name, hook in (
+            ("Accept", "accept"),
+            ("aauthenticate", "authenticate"),
+            ("beforeReady", "before_read"),
             ("sesion_ended", "session_ended"),
         ):
             (warning,) = warnings_about(**{name: method})
@@ -71,10 +88,15 @@ class MisspeltHookTests(SynchronousTestCase):
 
 class MisspeltRoomMethodTests(SynchronousTestCase):
     def warnings_about(self, *names):
-        return list(misspelt_room_method_warnings(type("Club", (Room,), dict.fromkeys(names, method))))
+        return list(check_room_method_names(type("Club", (Room,), dict.fromkeys(names, method))))
 
-    def test_slips(self):
+    def test_misspelt_guard_is_refused(self):
         for name, hook in (("admitt", "admit"), ("amdit", "admit"), ("veiw", "view")):
+            error = self.assertRaises(ConfigError, self.warnings_about, name)
+            self.assertIn(f"did you mean the hook {hook!r}?", str(error))
+
+    def test_other_near_misses_get_a_warning(self):
+        for name, hook in (("admit_a", "admit"), ("view2", "view"), ("v_new", "view")):
             (warning,) = self.warnings_about(name)
             self.assertIn(f"did you mean the hook {hook!r}?", warning)
 
@@ -91,8 +113,15 @@ class StartTests(InProcessCase):
             self.start(**SITE)
         self.assertEqual(slips_in(map(formatEvent, events)), SITE_SLIPS)
 
+    def test_misspelt_guard_of_a_room_is_refused(self):
+        self.assertIn("relay never calls 'admitt'", str(self.assertRaises(ConfigError, self.start, **OPEN_SITE)))
+
 
 class CheckTests(CommandCase):
     def test_each_slip_has_one_note(self):
         report = json.loads(self.run_command("check", "--json", self.file(json.dumps(SITE))).stdout)
         self.assertEqual(slips_in(report["notes"]), SITE_SLIPS)
+
+    def test_misspelt_guard_of_a_room_is_an_error(self):
+        (error,), _ = examine(self.file(json.dumps(OPEN_SITE)), {})
+        self.assertIn("relay never calls 'admitt'", error)
