@@ -79,8 +79,15 @@ class ConfiguredLoginTests(SynchronousTestCase):
         self.assertEqual(guest_problems(jwt=[JWT], allow_anonymous=True, procedures=procedures), [])
 
     def test_rules_in_only_one_of_the_realms(self):
+        """The other realm refuses the guests; see ``RoleOfAnotherRealmTests``."""
         wamp = listener({"access": "public"}, protocols=["wamp"], wamp={"realms": ["lab", "shop"]})
         roles = [{"name": "anonymous", "realm": "lab", "rules": [{"uri": "news"}]}]
+        self.assertEqual(guest_problems(wamp, jwt=[JWT], procedures={"roles": roles}), [])
+
+    def test_entry_without_rules_in_one_of_the_realms(self):
+        wamp = listener({"access": "public"}, protocols=["wamp"], wamp={"realms": ["lab", "shop"]})
+        lab = {"name": "anonymous", "realm": "lab", "rules": [{"uri": "news"}]}
+        roles = [lab, {"name": "anonymous", "realm": "shop"}]
         self.assertEqual(len(guest_problems(wamp, jwt=[JWT], procedures={"roles": roles})), 1)
 
 

@@ -133,6 +133,12 @@ class RoleOfAnotherRealmTests(WampLoginCase):
         self.start_with(authorizer="app.may")
         self.assertIsNone(self.log_in("ticket", "ann", "right"))
 
+    def test_guests_are_refused_without_an_entry(self):
+        roles = [{"name": "anonymous", "realm": "lab", "rules": self.RULES}]
+        self.start(wamp_users=[ANN], allow_anonymous=True, procedures={"roles": roles})
+        self.assertIsNone(self.log_in("anonymous", "", ""))
+        self.assertIn("the realm 'default' has no role 'anonymous'", self.refusal)
+
     def test_entry_without_rules_keeps_the_permissions(self):
         self.start_with({"name": "staff", "realm": "default"}, rules=self.RULES)
         self.assertTrue(self.ask(self.log_in("ticket", "ann", "right"), PUBLISH, "other"))
