@@ -28,5 +28,5 @@ Other modules:
     postgres_waiting                 remembers which of its rows wait, and for what
     postgres_session                 the connection to its database
     postgres_check                   checks that database's version, tables and privileges
-    postgres_dsn, postgres_trust     connection strings, and the system's CA certificates
+    postgres_dsn, postgres_trust     connection strings, and verifying the server
 """

@@ -63,10 +63,10 @@ def parse_dsn(text: str) -> Dsn:
             raise ConfigError(_EXPECTED)
         return Dsn(parameters)
 
-    return _parse_url(_escape_credentials(text[scheme.end() :]), is_jdbc=text.startswith("jdbc:"))
+    return _parse_url(_escape_credentials(text[scheme.end() :]))
 
 
-def _parse_url(location: str, is_jdbc: bool) -> Dsn:
+def _parse_url(location: str) -> Dsn:
     """Parse the part of a URL that follows the scheme."""
     address, _, query = location.partition("?")
 
@@ -88,7 +88,7 @@ def _parse_url(location: str, is_jdbc: bool) -> Dsn:
     if parameters is None:
         raise ConfigError(_EXPECTED)
     if "sslmode" in parameters:
-        parameters["sslmode"] = _strictest_ssl_mode(parameters["sslmode"], dict(parse_qsl(query)), is_jdbc)
+        parameters["sslmode"] = _strictest_ssl_mode(parameters["sslmode"], dict(parse_qsl(query)))
     return Dsn(parameters, schema)
 
 
@@ -105,13 +105,9 @@ def _plus_means_space(name: str, value: str) -> bool:
     return name == "options" and _PLUS_BETWEEN_OPTIONS.search(value) is not None
 
 
-def _strictest_ssl_mode(mode: str, query: dict[str, str], is_jdbc: bool) -> str:
-    """Return the ``mode`` that libpq has read from a URL, unless the client for which it was written is stricter.
-
-    libpq lets ``ssl`` override an earlier ``sslmode``, and verifies nothing with ``ssl=true``. JDBC verifies the name.
-    """
-    is_verified = is_jdbc and query.get("ssl") == "true"
-    intended = query.get("sslmode", "verify-full" if is_verified else mode)
+def _strictest_ssl_mode(mode: str, query: dict[str, str]) -> str:
+    """Return the ``mode`` that libpq has read from a URL, unless ``ssl`` has overridden a stricter ``sslmode``."""
+    intended = query.get("sslmode", mode)
     if intended in _SSL_MODES and mode in _SSL_MODES:
         return max(mode, intended, key=_SSL_MODES.index)
     return intended  # libpq reports an unknown mode when it connects.

@@ -23,6 +23,13 @@ from relay.config.bridges import Bridge, Source
 PROBE_ROUNDS: Final = 10
 PROBE_WAIT_S: Final = 0.05
 
+_TLS_REMEDIES: Final = {
+    "server does not support SSL": "turn on the server's TLS, or, if you trust the network, put sslmode=disable in dsn",
+    "certificate verify failed": "name the file of the server's CA certificate in dsn, with sslrootcert=FILE",
+    "does not match host name": "use a name from the certificate, or put sslmode=verify-ca and sslrootcert=FILE in dsn",
+}
+"""By a part of libpq's message, because a failed connection has no error code."""
+
 _NO_TIME: Final = sql.SQL("NULL::timestamptz")
 _HAS_CREATED_AT: Final = """
     SELECT FROM pg_attribute WHERE attrelid = to_regclass({table_name}) AND attname = 'created_at'
@@ -194,8 +201,10 @@ def dead_table_name(source: Source) -> str:
 
 
 def summarize_error(error: psycopg.Error) -> str:
-    """Return the first line of an error. The other lines may quote a row."""
-    return str(error).partition("\n")[0]
+    """Return the first line of an error, and the remedy if it is about TLS. The other lines may quote a row."""
+    summary = str(error).partition("\n")[0]
+    remedies = [remedy for cause, remedy in _TLS_REMEDIES.items() if cause in summary]
+    return "; ".join([summary, *remedies])
 
 
 def _qualify(table: str, schema: str) -> list[str]:

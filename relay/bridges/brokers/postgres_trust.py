@@ -1,6 +1,7 @@
-"""Points libpq to the system's CA certificates.
+"""Makes libpq verify the server, and points it to the system's CA certificates.
 
-The OpenSSL that comes with ``psycopg[binary]`` looks for them in the directory in which it was built, and finds none.
+By default, and with ``sslmode=require``, libpq would send the password to any server. The OpenSSL that comes with
+``psycopg[binary]`` looks for CA certificates in the directory in which it was built, and finds none.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import sys
 from collections.abc import Mapping
 from typing import Final
 
+from relay.util.addresses import is_loopback
 from relay.util.system_trust import find_system_authorities
 
 SYSTEM: Final = "system"
@@ -17,24 +19,33 @@ SYSTEM: Final = "system"
 
 
 def trust_parameters(parameters: Mapping[str, str], environment: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return the connection parameters to add to ``parameters`` if they call for the system's CA certificates.
+    """Return the connection parameters that override ``parameters``, so that libpq verifies the server.
 
-    They do with ``sslrootcert=system``, and with ``sslmode=verify-full`` if libpq has no other certificates.
+    The server's certificate and name are verified unless ``sslmode`` names a mode that expressly does with less, or
+    there is no ``sslmode`` and the server is on this machine.
     """
-    root = parameters.get("sslrootcert", environment.get("PGSSLROOTCERT", ""))
-    mode = parameters.get("sslmode", environment.get("PGSSLMODE", ""))
-    if root == SYSTEM:
-        # Anybody can get a certificate from these authorities, so the name must be verified. libpq refuses a weaker
-        # mode, but only if it sees "system".
-        is_wanted = mode in ("", "verify-full")
-    else:
-        has_service_file = "service" in parameters or "PGSERVICE" in environment
-        has_certificates = bool(root) or has_service_file or os.path.exists(_default_root_file(environment))
-        is_wanted = mode == "verify-full" and not has_certificates
 
-    if not is_wanted:
+    def setting(name: str) -> str:
+        return parameters.get(name, environment.get(f"PG{name.upper()}", ""))
+
+    mode = setting("sslmode")
+    root = setting("sslrootcert")
+    has_service_file = bool(setting("service"))  # It can name any host, and CA certificates.
+    hosts = f"{setting('host')},{setting('hostaddr')}".split(",")
+    is_local = not has_service_file and all(map(_is_local, hosts))
+    if mode not in ("", "require", "verify-full") or (is_local and not mode and root != SYSTEM):
+        # Anybody can get a certificate from the system's authorities, so libpq refuses "system" with a weaker mode.
         return {}
+
+    has_certificates = bool(root) or has_service_file or os.path.exists(_default_root_file(environment))
+    if has_certificates and root != SYSTEM:
+        return {"sslmode": "verify-full"}
     return {"sslmode": "verify-full", "sslrootcert": _system_bundle(environment)}
+
+
+def _is_local(host: str) -> bool:
+    """Return whether ``host`` is a loopback address or the directory of a Unix socket. Empty is libpq's default one."""
+    return host == "localhost" or host.startswith(("/", "@")) or is_loopback(host)
 
 
 def _default_root_file(environment: Mapping[str, str]) -> str:

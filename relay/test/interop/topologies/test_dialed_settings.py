@@ -180,7 +180,7 @@ def ask_for_postgres_password(connection):
 
 
 def postgres(target):
-    mode = f"verify-full&sslrootcert={target.ca or 'system'}" if target.tls else "disable"
+    mode = f"require&sslrootcert={target.ca or 'system'}" if target.tls else "disable"
     query = "&".join(["gssencmode=disable", f"sslmode={mode}", *target.own_options("sslcert", "sslkey")])
     dsn = target.url("postgresql", "postgresql", f"/app?{query}")
     if not target.password:
@@ -303,7 +303,6 @@ ROWS = (
     Row("rabbitmq", "Bridge.servers", lambda t: t.bridge("rabbitmq", "amqp", "amqps"), after_tls=greet_as_rabbitmq),
     Row("mqtt", "Bridge.servers", lambda t: t.bridge("mqtt", "mqtt", "mqtts")),
     Row("kafka", "Bridge.servers", lambda t: t.bridge("kafka", "kafka", "kafka+ssl"), shows_password=False),
-    # libpq verifies the certificate only with sslmode=verify-full. relay leaves that to the connection string.
     Row("postgres", "Bridge.dsn", postgres, tls_request=accept_postgres_tls, after_tls=ask_for_postgres_password),
     Row("bus", "Bus.servers", lambda t: {"bus": t.broker("redis", "redis", "rediss")}, "bus"),
     Row(

@@ -24,6 +24,7 @@ class PostgresProcess(ServerProcess):
         super().__init__("postgres")
         self.port = free_port()
         self.dsn = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
+        self._tls_options = []
         self.user = None
         if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
             self.user = "nobody"
@@ -39,9 +40,18 @@ class PostgresProcess(ServerProcess):
             subprocess.run(command, cwd=self.folder, user=self.user, check=True, stdout=subprocess.DEVNULL)
 
         options = [f"--port={self.port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories="]
-        self.spawn([self._programs / "postgres", "-D", "data", *options], user=self.user)
+        self.spawn([self._programs / "postgres", "-D", "data", *options, *self._tls_options], user=self.user)
         self.wait_until(self._accepts_connections)
         return self
+
+    def offer_tls(self, certificate, key):
+        """Make the server offer TLS from its next start on. The arguments are in PEM."""
+        file = self.folder / "server.pem"
+        file.write_bytes(certificate + key)
+        file.chmod(0o600)
+        if self.user:
+            shutil.chown(file, self.user)
+        self._tls_options = ["--ssl=on", f"--ssl_cert_file={file}", f"--ssl_key_file={file}"]
 
     def connect(self):
         """Return a new connection in autocommit mode."""

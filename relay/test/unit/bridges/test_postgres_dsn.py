@@ -11,6 +11,7 @@ from relay.errors import ConfigError
 
 LOCATION = "ann:pw@db.example:6432/shop"
 PARAMETERS = {"user": "ann", "password": "pw", "host": "db.example", "port": "6432", "dbname": "shop"}
+VERIFIED = {"sslmode": "verify-full"}
 
 
 class AcceptedTests(SynchronousTestCase):
@@ -96,6 +97,26 @@ class TrustTests(SynchronousTestCase):
         parameters = parse_dsn(f"postgresql://db?{query}").parameters
         return trust_parameters(parameters, {"HOME": str(self.home), **environment})
 
+    def test_server_that_may_be_elsewhere_is_verified_by_default(self):
+        for query in ("", "host=localhost,db", "host=localhost&hostaddr=192.0.2.1", "host=localhost&service=shop"):
+            self.assertEqual(self.added_to(query)["sslmode"], "verify-full", query)
+
+    def test_host_from_the_environment_is_verified_by_default(self):
+        self.assertEqual(trust_parameters({}, {"PGHOST": "db"})["sslmode"], "verify-full")
+
+    def test_local_server_needs_no_tls(self):
+        for host in ("localhost", "127.0.0.1,::1", "/run/postgresql", ""):
+            self.assertEqual(self.added_to(f"host={host}"), {}, host)
+
+    def test_required_tls_is_verified(self):
+        self.assertEqual(self.added_to("ssl=true")["sslmode"], "verify-full")
+        self.assertEqual(self.added_to("host=localhost", PGSSLMODE="require")["sslmode"], "verify-full")
+
+    def test_mode_that_permits_plain_text_is_kept(self):
+        for mode in ("disable", "allow", "prefer"):
+            self.assertEqual(self.added_to(f"sslmode={mode}"), {})
+            self.assertEqual(self.added_to("", PGSSLMODE=mode), {})
+
     def test_system_still_implies_that_the_name_is_verified(self):
         self.assertEqual(self.added_to("sslrootcert=system")["sslmode"], "verify-full")
 
@@ -109,14 +130,14 @@ class TrustTests(SynchronousTestCase):
         self.assertEqual(self.added_to("sslmode=verify-ca"), {})
 
     def test_own_certificates_are_not_replaced(self):
-        self.assertEqual(self.added_to("sslmode=verify-full&sslrootcert=ca.pem"), {})
-        self.assertEqual(self.added_to("sslmode=verify-full", PGSSLROOTCERT="ca.pem"), {})
-        self.assertEqual(self.added_to("sslmode=verify-full&service=shop"), {})
+        self.assertEqual(self.added_to("sslmode=verify-full&sslrootcert=ca.pem"), VERIFIED)
+        self.assertEqual(self.added_to("sslmode=verify-full", PGSSLROOTCERT="ca.pem"), VERIFIED)
+        self.assertEqual(self.added_to("sslmode=verify-full&service=shop"), VERIFIED)
 
     def test_default_file_of_libpq_is_not_replaced(self):
         (self.home / ".postgresql").mkdir(parents=True)
         (self.home / ".postgresql" / "root.crt").touch()
-        self.assertEqual(self.added_to("sslmode=verify-full"), {})
+        self.assertEqual(self.added_to("sslmode=verify-full"), VERIFIED)
 
     def test_variables_of_openssl_still_apply(self):
         self.assertEqual(self.added_to("sslrootcert=system", SSL_CERT_FILE="ca.pem")["sslrootcert"], "system")
@@ -127,7 +148,8 @@ class SslModeTests(SynchronousTestCase):
         return parse_dsn(text).parameters["sslmode"]
 
     def test_jdbc_verifies_the_name(self):
-        self.assertEqual(self.mode_of("jdbc:postgresql://db/shop?ssl=true"), "verify-full")
+        parameters = parse_dsn("jdbc:postgresql://db/shop?ssl=true").parameters
+        self.assertEqual(trust_parameters(parameters, {})["sslmode"], "verify-full")
 
     def test_jdbc_follows_an_explicit_mode(self):
         self.assertEqual(self.mode_of("jdbc:postgresql://db/shop?ssl=true&sslmode=require"), "require")
