@@ -82,6 +82,18 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
 
 
 @config.command()
+@click.argument("pid", type=click.IntRange(min=1))
+def reload(pid: int) -> None:
+    """Reload the node PID from its systemd unit, and fail with the node's reason if it refuses.
+
+    This is the command for ExecReload=, and needs RuntimeDirectory=. Elsewhere, use "relay node reload".
+    """
+    from relay.node.process.reload_answer import request_reload
+
+    request_reload(pid)
+
+
+@config.command()
 @click.argument("file", type=click.Path(), required=False)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of YAML.")
 def show(file: str | None, as_json: bool) -> None:

@@ -8,6 +8,7 @@ Starting:
 
 Running:
     early_signals, signals           signals before and after the start
+    reload_answer                    tells ``systemctl reload`` whether the node has reloaded
     logs, stdlib_logging             log output, and the bridge from Python's ``logging``
     standard_streams                 ``sys.stdout`` and ``sys.stderr``, which lead to the log
     fd_limit                         the limit on open files

@@ -49,6 +49,7 @@ from relay.node.process.forks import prepare_for_forks
 from relay.node.process.kept_sockets import KeptListener, close_kept
 from relay.node.process.logs import LogWriter, create_log_observer
 from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
+from relay.node.process.reload_answer import APPLIED, answering_reload
 from relay.node.process.reload_supervisor import announce_stop_deadline
 from relay.node.process.restart import Launch, RestartState
 from relay.node.process.signals import STOPPING, Signals
@@ -61,6 +62,7 @@ from relay.util.gil import shorten_switch_interval
 from relay.util.malloc_trim import tune_malloc
 from relay.util.monotonic_clock import make_steady
 from relay.util.own_files import PrivatePath
+from relay.util.redaction import redact
 from relay.util.version import installed_version
 
 if TYPE_CHECKING:
@@ -220,7 +222,12 @@ class Node(RelayService):
     def _install_signal_handlers(self) -> None:
         ending = self._ending
         self._signals = Signals(
-            self.reactor, self._drain, self._reload, self._reopen_log, self._restart_on_signal, ending.count_signal
+            self.reactor,
+            self._drain,
+            self._reload_on_signal,
+            self._reopen_log,
+            self._restart_on_signal,
+            ending.count_signal,
         )
         self._signals.install()
         ending.watch_signals()
@@ -331,19 +338,25 @@ class Node(RelayService):
             self.parts.process.reopen_other_logs(self.parts)
         log.info("reopened the log")
 
-    def _reload(self) -> None:
-        """Reload the configuration. If it is invalid, log the error and keep the current one."""
+    def _reload_on_signal(self) -> None:
+        with answering_reload() as send_answer:
+            send_answer(self._try_reload())
+
+    def _try_reload(self) -> str:
+        """Reload the configuration, or log why the node keeps the current one. Return ``APPLIED`` or that reason."""
         parts = self._build()
         if self._restart_state is not None or (parts.is_restarting and not parts.is_draining):
             log.info("SIGHUP ignored: the node is restarting, and will read the configuration then")
-            return
+            return "the node is restarting, and will read the configuration then"
         if parts.stop_deadline.has_started:
             log.info("SIGHUP ignored: the node is stopping")
-            return
+            return "the node is stopping"
         try:
             self.reload()
         except ConfigError as error:
             log.error("the configuration has an error; the node keeps the old one: {error}", error=str(error))
+            return f"the node keeps its old configuration: {redact(str(error))}"
+        return APPLIED
 
     def reload(self) -> tuple[list[str], list[str]]:
         """Apply the configuration file, as ``RelayService.reload`` does."""

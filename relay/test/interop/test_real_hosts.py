@@ -248,6 +248,8 @@ class OneHostTests(SiteTestCase):
             output = self.fail_to_update(environment=ENVIRONMENT | {"SENDER": "Shop"})
             self.assertIn("SENDER is 'Shop Team'", output)
             self.assertEqual(self.node_processes(), before)
+        with self.operation("a reload"):
+            self.hosts[1].run("systemctl reload relay")
         with self.operation("a broken update", may_pause=True):
             self.ship_broken_update()
         with self.operation("a reboot", may_pause=True):

@@ -34,6 +34,7 @@ EXCEPTIONS = {
     "relay.node.process.main": ({"os.geteuid"}, "twistd has no --uid on Windows"),
     "relay.node.process.privileges": ({"os.chown", "os.getuid"}, "twistd has no --uid on Windows"),
     "relay.node.process.reactor": ({"uvloop"}, "Windows has a reactor of its own"),
+    "relay.node.process.reload_answer": ({"signal.SIGHUP", "socket.AF_UNIX"}, "only systemd sets RUNTIME_DIRECTORY"),
     "relay.node.process.systemd_notify": ({"socket.AF_UNIX"}, "only systemd sets NOTIFY_SOCKET"),
     "relay.protocols.datagram.sockets": ({"socket.SO_REUSEPORT", "sendmsg"}, "they need options that are not set"),
     "relay.protocols.listener": ({"socket.AF_UNIX", "socket.SO_REUSEPORT"}, "unix: and reuse_port are refused"),

@@ -224,7 +224,7 @@ class ProductionTests(SynchronousTestCase):
 
     def test_reload_fails_before_the_signal_for_a_file_that_the_node_refuses(self) -> None:
         check, send_signal = re.findall(r"^ExecReload=(.*)", (SYSTEMD / "relay.service").read_text(), re.MULTILINE)
-        self.assertEqual(send_signal, "/bin/kill -HUP $MAINPID")
+        self.assertEqual(send_signal, "/opt/relay/bin/relay config reload $MAINPID")
         file = self.folder / "reloaded.yaml"
         arguments = check.replace("/etc/relay/relay.yaml", str(file)).split()
         self.assertEqual(arguments.pop(0), "/opt/relay/bin/relay")

@@ -10,7 +10,9 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.deployment import RELAY
+from relay.test.support.servers import forking
+from relay.test.support.servers.node_process import NodeProcess, inherited
 
 PASS = """
 import os, socket
@@ -100,6 +102,43 @@ class WatchdogTests(SynchronousTestCase):
         self.assertEqual(list(islice(restarting, 2)), [b"RELOADING=1", b"WATCHDOG_USEC=660000000"])
         restarted = dropwhile(lambda message: message != b"READY=1", restarting)
         self.assertEqual(list(islice(restarted, 3)), started)
+
+
+class ReloadTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.node = NodeProcess()
+        self.addCleanup(self.node.close)
+        self.node.environment["RUNTIME_DIRECTORY"] = str(self.node.folder)
+        self.node.start()
+
+    def reload(self, **environment: str):
+        """Run the unit's last ``ExecReload=`` command."""
+        self.node.write_config()
+        command = [RELAY, "config", "reload", str(self.node.process.pid)]
+        return forking.run(command, env=inherited() | self.node.environment | environment, timeout=120)
+
+    def test_change_applies_before_the_command_succeeds(self) -> None:
+        self.node.config["listeners"].append({"name": "added", "address": f"unix:{self.node.folder}/added.sock"})
+        result = self.reload()
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertTrue((self.node.folder / "added.sock").exists())
+
+    def test_command_fails_with_a_reason_that_only_the_node_knows(self) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as other_program:
+            self.node.config["listeners"].append({"address": f"127.0.0.1:{other_program.getsockname()[1]}"})
+            result = self.reload()
+        self.assertEqual(result.returncode, 2)
+        self.assertRegex(result.stderr, "the node keeps its old configuration: .*cannot listen")
+
+    def test_socket_of_a_killed_command_does_no_harm(self) -> None:
+        with socket.socket(socket.AF_UNIX) as killed:
+            killed.bind(str(self.node.folder / "reload-answer.sock"))
+        self.node.signal(signal.SIGHUP)
+        self.node.wait_until(lambda: "applied the changed configuration" in self.node.log)
+        self.assertEqual(self.reload().returncode, 0)
+
+    def test_command_is_refused_outside_a_unit(self) -> None:
+        self.assertIn("use `relay node reload`", self.reload(RUNTIME_DIRECTORY="").stderr)
 
 
 class LogTests(SynchronousTestCase):
