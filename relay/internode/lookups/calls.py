@@ -21,7 +21,8 @@ from relay.wire.message import Message
 class LookupCall:
     """Tries the listed processes in turn, until one has a matching session.
 
-    ``send(node, on_reply)`` sends the call to one process, and returns the function for its later parts.
+    ``send(node, connected_only, on_reply)`` sends the call to one process, and returns the function for its later
+    parts. With ``seeks_connected``, several processes are first all tried with ``connected_only``.
     """
 
     def __init__(
@@ -30,8 +31,9 @@ class LookupCall:
         rounds: LookupRounds,
         hosts: HostResolver,
         batcher: RecordBatcher,
-        send: Callable[[NodeMask, OnReply], Callable[..., None]],
+        send: Callable[[NodeMask, bool, OnReply], Callable[..., None]],
         on_reply: OnReply,
+        seeks_connected: bool,
     ) -> None:
         self._key = key
         self._rounds = rounds
@@ -39,6 +41,7 @@ class LookupCall:
         self._batcher = batcher
         self._send = send
         self._on_reply = on_reply
+        self._seeks_connected = seeks_connected
         self._tried_mask = 0
         self._can_retry = True
         self._send_part: Callable[..., None] | None = None
@@ -61,9 +64,16 @@ class LookupCall:
         self._rounds.when_finished(send)
 
     def _looked_up(self, listings: Listings) -> None:
+        possible_mask = self._hosts.find_possible(listings, self._key, HERE)
+        hosts_to_compare = (possible_mask | self._tried_mask).bit_count()
+        if self._seeks_connected and (hosts_to_compare == 1 or not possible_mask & ~self._tried_mask):
+            # No other process can have a connected session, so a disconnected one will do.
+            self._seeks_connected = False
+            self._tried_mask = 0
+
         node_mask = self._hosts.find_known(listings, self._key, HERE) & ~self._tried_mask
         if not node_mask:
-            node_mask = self._hosts.find_possible(listings, self._key, HERE) & ~self._tried_mask
+            node_mask = possible_mask & ~self._tried_mask
         kind, _, _ = self._key
         if kind == SESSION and not node_mask and not self._tried_mask:
             node_mask = self._hosts.any_peer()
@@ -75,7 +85,7 @@ class LookupCall:
         self._tried_mask |= first_bit
         try:
             with self._batcher.sending_now():
-                self._send_part = self._send(first_bit, self._reply_received)
+                self._send_part = self._send(first_bit, self._seeks_connected, self._reply_received)
         except errors.RelayError as error:
             self._on_reply(error_message(error, 0))
 

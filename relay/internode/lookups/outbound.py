@@ -6,12 +6,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from relay import errors
 from relay.core.internode.lookups import Listings, anonymous_user
 from relay.core.internode.outbound import EMPTY_TALLY
 from relay.core.internode.peers import ANY_HOST, Hosts, OnPresence, OnRouted
+from relay.core.rpc.remote_calls import can_seek_connected
 from relay.interfaces import ILocalNode
 from relay.interfaces.links import OnReply
 from relay.internode.codec import EVENT, TARGETED, encode, message_record
@@ -230,10 +232,13 @@ class LookupRemoteNodes(RemoteNodes):
         if node_mask != ANY_HOST:
             return send_call(node_mask, realm, target, message, sender, on_reply, on_routed)
 
-        def send(host: NodeMask, on_host_reply: OnReply) -> Callable[..., None]:
-            return send_call(host, realm, target, message, sender, on_host_reply, on_routed)
+        def send(host: NodeMask, connected_only: bool, on_host_reply: OnReply) -> Callable[..., None]:
+            host_target = msgspec.structs.replace(target, connected_only=True) if connected_only else target
+            return send_call(host, realm, host_target, message, sender, on_host_reply, on_routed)
 
-        call = LookupCall(_key_of_target(realm, target), self._rounds, self._hosts, self._batcher, send, on_reply)
+        key = _key_of_target(realm, target)
+        seeks_connected = can_seek_connected(target, message) and not target.connected_only
+        call = LookupCall(key, self._rounds, self._hosts, self._batcher, send, on_reply, seeks_connected)
         call.start()
         return call.send_part
 

@@ -143,7 +143,7 @@ PLANTS = (
     (
         "moved-here-not-asked",
         "core.rpc.remote_calls",
-        "        if self._is_local(session, target, call.message):\n",
+        "        if self._is_local(session, target, call.message, target.connected_only and bool(untried_mask)):\n",
         "        if False:\n",
     ),
 )

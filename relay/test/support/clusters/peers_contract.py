@@ -8,6 +8,7 @@ from relay.admin.schema.traces import Follow
 from relay.config.api import Api
 from relay.core.internode.peers import Hosts
 from relay.core.observers import ObservedRemoteNodes
+from relay.errors import NoReceiver
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.internode import ALL, CHOSEN, MEMBERS, SESSION, USER, DeliveryTally, PresenceQuery, Target
@@ -168,6 +169,61 @@ class PeersContract:
         self.bob.send(kinds.REPLY, body=b"Bob", seq=call.seq)
         reply = await self.result_of(replied)
         self.assertEqual(reply.body, b"Bob")
+
+    # --- calls to a user with several sessions ----------------------------------------------------------------------
+
+    async def sessions_of_eve(self, *nodes):
+        """Return a resumable client of Eve for each of ``nodes``, whose device is named after its node."""
+        clients = [FakeClient(self.cluster.cores[node]) for node in nodes]
+        for node, client in zip(nodes, clients, strict=True):
+            hello = {"user": "eve", "device": str(node), "features": ["resume"]}
+            await self.request(client, kinds.HELLO, "", hello, seq=0)
+        return clients
+
+    async def call_eve(self, *disconnected, **fields):
+        """Disconnect clients, call Eve from node 1, and return how many calls each of their sessions then has."""
+        sessions = [client.connection.session for client in disconnected]
+        for client in disconnected:
+            client.disconnect()
+        ann = await self.connect(1, "ann")
+        self.assertEqual(await self.request(ann, kinds.PULL, "name", user="eve", **fields), [])
+        return [len(session.incoming_calls) for session in sessions]
+
+    async def assert_connected_session_is_called(self, disconnected_on, connected_on):
+        disconnected, connected = await self.sessions_of_eve(disconnected_on, connected_on)
+        self.assertEqual(await self.call_eve(disconnected), [0])
+        self.assertEqual(len(connected.receive(kinds.PULL)), 1)
+
+    async def test_call_passes_over_a_disconnected_session_in_the_callers_process(self):
+        await self.assert_connected_session_is_called(disconnected_on=1, connected_on=3)
+
+    async def test_call_passes_over_a_disconnected_session_on_the_first_peer(self):
+        await self.assert_connected_session_is_called(disconnected_on=2, connected_on=3)
+
+    async def test_call_passes_over_a_disconnected_session_on_the_last_peer(self):
+        await self.assert_connected_session_is_called(disconnected_on=3, connected_on=2)
+
+    async def test_call_waits_for_the_only_session_in_the_callers_process(self):
+        self.assertEqual(await self.call_eve(*await self.sessions_of_eve(1)), [1])
+
+    async def test_call_waits_for_the_only_session_on_a_peer(self):
+        self.assertEqual(await self.call_eve(*await self.sessions_of_eve(2)), [1])
+
+    async def test_call_waits_in_the_callers_process_if_no_session_is_connected(self):
+        self.assertEqual(await self.call_eve(*await self.sessions_of_eve(1, 2, 3)), [1, 0, 0])
+
+    async def test_call_waits_on_one_peer_if_no_session_is_connected(self):
+        self.assertEqual(sum(await self.call_eve(*await self.sessions_of_eve(2, 3))), 1)
+
+    async def test_call_waits_for_the_device_that_it_names(self):
+        named, _ = await self.sessions_of_eve(2, 3)
+        self.assertEqual(await self.call_eve(named, device="2"), [1])
+
+    async def test_call_fails_if_no_peer_has_the_device(self):
+        await self.sessions_of_eve(2, 3)
+        ann = await self.connect(1, "ann")
+        [answer] = await self.request(ann, kinds.PULL, "name", user="eve", device="other")
+        self.assertEqual(answer.get(kinds.ERROR_CODE), NoReceiver.code)
 
     # --- messages without counts ------------------------------------------------------------------------------------
 
