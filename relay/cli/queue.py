@@ -93,6 +93,9 @@ def consume(**options: Any) -> None:
 
     The command gets the body on standard input, and the same environment variables as with "relay serve". If it exits
     with status 0, the job is acknowledged. Otherwise, the job is returned to the queue for redelivery.
+
+    A pipe cannot report success, so use COMMAND for jobs that must not be lost. Without it, a job is acknowledged once
+    its line is written, or, for a pipe on Linux, read.
     """
     _run("consume", options)
 
