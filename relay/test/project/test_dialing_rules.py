@@ -66,6 +66,7 @@ EXCEPTIONS = {
         "asyncio",
     ),
     "relay.client.tunnels.udp_flows": ({"socket.connect"}, "UDP"),
+    "relay.node.process.reload_answer": ({"socket.connect"}, "the Unix socket of the command that waits for a reload"),
     "relay.protocols.listener": ({"socket.connect"}, "it checks whether a Unix socket's file is stale"),
     "relay.util.fork_client": ({"connect_ex"}, "the Unix socket of a process that tests have started"),
     "relay.util.unix_packet_dialer": ({"socket.connect", "UNIXClientEndpoint"}, "a path, without names or TLS"),
