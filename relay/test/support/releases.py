@@ -4,14 +4,12 @@ import fcntl
 import functools
 import os
 import subprocess
-import sysconfig
 import venv
 import zlib
-from pathlib import Path
 
 from relay.test.campaigns import upgrade
 from relay.test.support.installing import UNCOMPILED_BUILD, scratch_directory
-from relay.test.support.paths import BENCH
+from relay.test.support.paths import BENCH, LIBRARIES
 
 RELEASES = (
     "5983718",
@@ -43,8 +41,7 @@ def previous_python(commit):
 
     The installation borrows the dependencies of this environment, and is kept for later runs.
     """
-    # The compiled copy links to the checkout's packages, so the two can share the installation.
-    libraries = str(Path(sysconfig.get_path("purelib"), "attrs").resolve().parent)
+    libraries = str(LIBRARIES)
     folder = BENCH / ".build" / "releases" / f"{commit}-{zlib.crc32(libraries.encode()):08x}"
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as lock:

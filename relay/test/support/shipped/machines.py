@@ -19,11 +19,10 @@ import shlex
 import signal
 import subprocess
 import sys
-import sysconfig
 from pathlib import Path
 
 from relay.test.support.faults.network import Network
-from relay.test.support.paths import ROOT
+from relay.test.support.paths import LIBRARIES, ROOT
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.server_process import ServerProcess
@@ -176,7 +175,7 @@ class Machines:
     def __init__(self, previous_python=None):
         require("machines", "checkout", "unprivileged-python", "sshd", "sudo", "nginx", "certbot", "pebble", "curl")
         # The originals may be in a home directory, which the unit hides from the node.
-        self._shares = {"/usr/lib/relay/current": ROOT, "/usr/lib/relay/libraries": sysconfig.get_path("purelib")}
+        self._shares = {"/usr/lib/relay/current": ROOT, "/usr/lib/relay/libraries": LIBRARIES}
         # A machine starts with an empty /opt, where a Python that is not the distribution's often is.
         python_home = Path(sys.base_prefix).resolve()
         if not python_home.is_relative_to("/usr"):
