@@ -65,7 +65,6 @@ class BaseLastValues(ABC):
         writer: Stores the values of channels without a history. It is None if they exist only in memory.
         changes: The number of changes to this process's table so far.
         count, bytes: The number and size of the values.
-        has_overflowed: Whether a value that is stored elsewhere has ever had to be left out.
         on_committed: Called with a realm and a channel whose committed value may have changed in this process's table.
     """
 
@@ -79,7 +78,6 @@ class BaseLastValues(ABC):
         self.changes = 0
         self.count = 0
         self.bytes = 0
-        self.has_overflowed = False
         self.on_committed: list[Callable[[str, str], None]] = []
 
     @abstractmethod
@@ -120,6 +118,9 @@ class BaseLastValues(ABC):
     def get_committed(self, realm: str, name: str) -> LastValueEntry:
         """Return the committed value that this process holds for a channel. The event is None if it holds none."""
         return LastValueEntry(realm, name)
+
+    def require_room(self, realm: str, event: Message) -> None:  # noqa: B027 - Redis checks when it writes the value
+        """Raise ``Full`` if making ``event`` the last value of its channel would exceed the limits."""
 
     def start(self) -> None:  # noqa: B027 - only a table has anything to do
         """Load the stored values. The node calls this before it accepts clients."""

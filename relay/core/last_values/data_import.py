@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
-from relay.errors import RelayError, Unavailable
+from relay.errors import Full, RelayError, Unavailable
 from relay.interfaces.problems import Problem
 from relay.interfaces.records import LastValue
 
@@ -54,6 +54,12 @@ class LastValueImport:
             return True
 
         now_ms = int(self._hub.unix_time() * 1000)
+        event = self._table.entry_of(value).event
+        try:
+            if event is not None:
+                self._table.require_room(value.realm, event)
+        except Full:
+            return False
         self._table.load_value(value)
         entry = self._table.get(*key)
         if entry is None:

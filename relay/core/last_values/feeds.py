@@ -379,9 +379,6 @@ class LastValueFeeds:
     async def _check(self) -> None:
         started_s = self._hub.clock.seconds()  # The process may be paused before it handles the answers.
         try:
-            if self._table.has_overflowed:
-                text = "this node had no space for some last values; raise the limits of last_values, and restart it"
-                raise errors.LimitExceeded(text)
             await self._table.completeness.confirm()
         except errors.RelayError as error:
             self._check_error = error.with_traceback(None)

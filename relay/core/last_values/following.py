@@ -93,13 +93,7 @@ class FollowingTable(LastValueTable):
         previous = self.uncommitted.get(key)
         committed = super().get_committed(*key).copy() if previous is None else previous.committed
         self.uncommitted[key] = Uncommitted(value.at_ms, committed, value.frame)
-        try:
-            super()._accept(event, value, arrived)
-        except errors.Full:
-            self.uncommitted.pop(key, None)
-            if previous is not None:
-                self.uncommitted[key] = previous
-            raise
+        super()._accept(event, value, arrived)
 
         for observer in self.on_published:
             observer(value, arrived)

@@ -4,8 +4,10 @@
                                     └▶ writer ─▶ store
 
 The table also holds the last values of channels with history, so that a lookup by pattern finds them. The history store
-already persists the last value of such a channel, so the table does not write it to disk. If such a value does not fit
-in the table, its publication still succeeds.
+already persists the last value of such a channel, so the table does not write it to disk.
+
+The limits are checked once, in the publisher's process, before a value is stored or delivered. A table takes every
+value that has passed that check, so it can exceed the limits by the publications that were under way together.
 
 Every change is numbered. A new subscriber starts receiving live publications immediately. It is then sent the stored
 values. Values that changed after it subscribed are skipped, because it has already received them live. Nothing is
@@ -27,15 +29,13 @@ from typing import TYPE_CHECKING, Final
 
 from sortedcontainers import SortedList
 from twisted.internet.task import deferLater
-from twisted.logger import Logger
 
-from relay import errors
 from relay.core.authorization import pattern_reaches
 from relay.core.last_values.base import BaseLastValues, ChannelKey, LastValueEntry, content_of, decode_event
 from relay.core.last_values.corrections import TableCorrections
 from relay.core.sessions.session import buffered_bytes
+from relay.errors import Full
 from relay.interfaces.records import LastValue
-from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
 from relay.wire.name_table import NameTable
 from relay.wire.names import is_pattern, matches
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.last_values.writes import ValueWriter
     from relay.wire.message import Message
-
-log = Logger()
 
 VALUE_BYTES: Final = 384
 """The estimated memory cost of an entry, excluding its message and name."""
@@ -85,7 +83,6 @@ class LastValueTable(BaseLastValues):
         """A heap of (expiry time, change number, entry)."""
         self._commit_records: dict[object, set[ChannelKey]] = {}
         self._corrections = TableCorrections(hub, self)
-        self._log_throttle = LogThrottle(hub.clock, 60.0)
 
     def start(self) -> None:
         for value in self._read_stored():
@@ -95,6 +92,8 @@ class LastValueTable(BaseLastValues):
 
     def publish(self, realm: str, event: Message, arrived: bool = False, is_will: bool = False) -> None:
         value = self._encode(realm, event)
+        if not arrived:
+            self.require_room(realm, event)
         self._accept(event, value, arrived)
         if self._corrections.pending:
             self._corrections.pending.pop((realm, event.name), None)
@@ -103,10 +102,7 @@ class LastValueTable(BaseLastValues):
 
     def _accept(self, event: Message, value: LastValue, arrived: bool) -> None:
         """Put a live event in the table. ``value`` is its record."""
-        if arrived or not event.body:
-            self.cache(value.realm, event, value.at_ms, value.expires_ms)
-        elif error := self._set(value.realm, event, value.at_ms, value.expires_ms):
-            raise errors.Full(error)
+        self.cache(value.realm, event, value.at_ms, value.expires_ms)
 
     def take_from_history(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
         self.note_commit(realm, event.name)
@@ -115,16 +111,10 @@ class LastValueTable(BaseLastValues):
         self.cache(realm, event, at_ms, expires_ms)
 
     def cache(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
-        """Cache a last value that is stored elsewhere, such as in a history.
-
-        If there is no space for it, the channel's previous value is removed, because it is now out of date.
-        """
-        error = self._set(realm, event, at_ms, expires_ms) if event.body else ""
-        if error:
-            self.has_overflowed = True
-            if self._log_throttle.check("full") is not None:
-                log.warn("this node has no space for a last value that is stored elsewhere: {refused}", refused=error)
-        if error or not event.body:
+        """Put a value that has been accepted in the table, whatever the limits. An empty body removes the value."""
+        if event.body:
+            self._set(realm, event, at_ms, expires_ms)
+        else:
             self.remove(realm, event.name)
 
     def correct(self, value: LastValue) -> None:
@@ -180,20 +170,11 @@ class LastValueTable(BaseLastValues):
             if self.writer is not None and not value.epoch:
                 self.writer.schedule(LastValue(value.realm, value.channel, b"", now_ms, value.expires_ms))
 
-    def _set(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> str:
-        """Put a value in the table. Return "" on success, or an error message if it does not fit."""
+    def _set(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
         name = event.name
         table = self._realms.get(realm)
         value = None if table is None else table.get(name)
-        size = buffered_bytes(event) + len(name) + VALUE_BYTES
-        if self._capacity_error(value, size):
-            self.sweep()
-            table = self._realms.get(realm)
-            value = None if table is None else table.get(name)
-            error = self._capacity_error(value, size)
-            if error:
-                return error
-
+        size = _size_of(event)
         if table is None:
             table = self._realms[realm] = NameTable()
         if value is None:
@@ -219,13 +200,20 @@ class LastValueTable(BaseLastValues):
             heappush(self._expiries, (expires_ms, value.number, value))
         if self.on_committed:
             self.report_committed(realm, name)
-        return ""
 
-    def _capacity_error(self, value: LastValueEntry | None, size: int) -> str:
+    def require_room(self, realm: str, event: Message) -> None:
+        if event.body and self._capacity_error(realm, event):
+            self.sweep()
+            if error := self._capacity_error(realm, event):
+                raise Full(error)
+
+    def _capacity_error(self, realm: str, event: Message) -> str:
         limits = self._hub.config.last_values
+        value = self.get(realm, event.name)
         if value is None and self.count >= limits.values_max:
             return f"{self.count} channels have a last value, their limit (last_values.values_max)"
-        if self.bytes + size - (0 if value is None else value.size) > limits.bytes_max:
+        growth = _size_of(event) - (0 if value is None else value.size)
+        if growth > 0 and self.bytes + growth > limits.bytes_max:
             return f"all last values take {self.bytes} of {limits.bytes_max} bytes (last_values.bytes_max)"
         return ""
 
@@ -374,3 +362,7 @@ class LastValueTable(BaseLastValues):
         """Return the channels that have an entry, in no particular order."""
         table = self._realms.get(realm)
         return () if table is None else table.names()
+
+
+def _size_of(event: Message) -> int:
+    return buffered_bytes(event) + len(event.name) + VALUE_BYTES

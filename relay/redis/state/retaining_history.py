@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
+from relay.core.last_values.writes import ValuesRefused
 from relay.errors import RelayError
 from relay.interfaces import IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, LastValue
@@ -69,9 +70,12 @@ class RetainingHistory:
                 if append.repeated:
                     await self._copy_original(append)
         except RelayError as error:
-            error.outcome = "unknown"
             for append in retained:
                 append.error = error
+                if isinstance(error, ValuesRefused) and not append.repeated:
+                    append.error = error.error_for(append.realm, append.channel)
+                if append.error is not None:
+                    append.error.outcome = "unknown"  # The history has the publication.
         return batch
 
     async def _copy_original(self, repeat: HistoryAppend) -> None:

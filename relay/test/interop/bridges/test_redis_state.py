@@ -1,5 +1,6 @@
 """Tests for the roster, keys, last values, sessions and outboxes in a real Redis, mostly when it loses writes."""
 
+from functools import partial
 from types import SimpleNamespace
 
 from twisted.internet import reactor
@@ -11,7 +12,16 @@ from relay.config import LastValues
 from relay.config.store import Store
 from relay.core.last_values.reader import RestrictedLastValue
 from relay.errors import Full, Gone, Unavailable, Unsupported
-from relay.interfaces.records import ACKED, LastValue, QueuePut, QueueSettlement, SessionChange, StoredSession
+from relay.interfaces.records import (
+    ACKED,
+    HistoryAppend,
+    LastValue,
+    QueuePut,
+    QueueSettlement,
+    Retention,
+    SessionChange,
+    StoredSession,
+)
 from relay.keys import majority_check
 from relay.keys.kv.commands import AdvanceTime, Campaign, Compare, Grant, Limits, Put, Txn
 from relay.keys.kv.elections import leader_of
@@ -21,12 +31,16 @@ from relay.keys.lease_clock import LeaseClock
 from relay.redis.state import command_log, keyspace, last_values
 from relay.redis.state.outboxes import RedisOutboxes
 from relay.redis.state.queues import RedisQueues
+from relay.redis.state.retaining_history import RetainingHistory
 from relay.redis.state.roster import FORMAT, Roster, read_format
 from relay.redis.state.session_partition import SessionPartition
 from relay.redis.state.sessions import RedisSessions
-from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
+from relay.util.coroutines import defer_outcome
+from relay.wire import kinds
 from relay.wire.audience import USER, Audience, AudienceList
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
 from relay.wire.names import matches
 
 NAMES = "relay:0"
@@ -517,13 +531,21 @@ class LastValueTests(StateTestCase):
         self.assertIsNone(caught.exception.error_for("r", "b"))
         self.assertEqual(await self.stored(), {"b": b"1"})
 
-    async def test_oversized_copy_of_a_history_is_logged_and_leaves_no_stale_value(self):
-        lines = capture_log_lines(self)
+    async def test_oversized_copy_of_a_history_fails_its_publication_and_leaves_no_stale_value(self):
         self.limits = LastValues(bytes_max=1600)
-        for offset, frame in enumerate((b"1", b"x" * 100), 1):
-            await self.store.write([LastValue("r", "a", frame, 1, 0, offset, "e")])
-        self.assertEqual(await self.stored(), {})
-        self.assertIn("patterns do not find the last value of 'a'", "".join(lines))
+        await self.store.write([LastValue("r", "a", b"1", 1, 0, 1, "e")])
+        history = RetainingHistory(SimpleNamespace(append=lambda batch, done: done(batch)), self.store)
+        frames = {name: encode_frame(Message(kinds.EVENT, name, bytes(size))) for name, size in (("a", 100), ("b", 1))}
+        batch = [
+            HistoryAppend("r", name, frame, 1, Retention(), retained=True, offset=2, epoch="e")
+            for name, frame in frames.items()
+        ]
+
+        refused, accepted = await defer_outcome(partial(history.append, batch))
+
+        self.assertIsInstance(refused.error, Full)
+        self.assertEqual((refused.error.outcome, accepted.error), ("unknown", None))
+        self.assertEqual(await self.stored(), {"b": frames["b"]})
 
     async def test_highest_offset_of_a_history_wins(self):
         await self.store.write([LastValue("r", "a", b"%d" % offset, 1, 0, offset, "e") for offset in (2, 1)])

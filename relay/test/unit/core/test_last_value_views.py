@@ -277,11 +277,11 @@ class CurrentTests(ViewCase):
         self.table.completeness.unshared_reason = "no shared store"
         self.assertEqual(self.open().end.reason, "no shared store")
 
-    def test_table_that_has_overflowed_is_not_current(self):
+    def test_full_table_is_current(self):
         self.configure("last_values", values_max=1)
         self.retain("mem.a", b"1")
         self.retain("mem.b", b"1")
-        self.assertIn("no space", self.open("mem.*").end.reason)
+        self.assertEqual(self.open("mem.*").end.reason, "")
 
     def test_nothing_is_logged_or_checked_without_a_viewer(self):
         self.open().ask(close=True)

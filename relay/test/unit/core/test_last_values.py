@@ -31,7 +31,7 @@ from relay.test.support.fixtures.last_values import (
 )
 from relay.wire import kinds, name_table
 from relay.wire.audience import USER, Audience, AudienceList
-from relay.wire.binary import decode_frame
+from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.message import Message
 from relay.wire.name_table import NameTable
 from relay.wire.names import matches
@@ -173,15 +173,24 @@ class LimitTests(SynchronousTestCase):
         self.assertEqual((outcome(refused)[0], refused.body.count(b"last_values.bytes_max")), (errors.Full.code, 1))
         self.assertEqual(request_last_values(core, ann, "a"), ({"a": b"x"}, ""))
 
-    def test_publication_stored_in_history_is_not_refused(self) -> None:
-        """The outdated last value is removed instead, so that a pattern does not find it."""
+    def test_channel_with_a_history_refuses_the_value_too(self) -> None:
         core = core_with_last_values(bytes_max=5000)
         ann = core.connect("ann")
         publish_retained(ann, "mem.1", b"x")
-        self.assertEqual(ann.reply_to(publish_retained(ann, "mem.1", bytes(5000))).kind, kinds.REPLY)
-        self.assertEqual(request_last_values(core, ann, "mem.*"), ({}, ""))
-        self.assertEqual(len(subscribe(core, ann, "mem.1", retained=True)[1]), 1)
-        self.assertEqual(core.router.last_values.bytes, 0)
+        self.assertEqual(outcome(ann.reply_to(publish_retained(ann, "mem.1", bytes(5000))))[0], errors.Full.code)
+        self.assertEqual(request_last_values(core, ann, "mem.*"), ({"mem.1": b"x"}, ""))
+        self.assertEqual([event.body for event in subscribe(core, ann, "mem.1", last=5)[1]], [b"x"])
+
+    def test_stored_values_beyond_the_limits_are_found_and_can_be_replaced(self) -> None:
+        disk = FakeLastValueStore()
+        for name in ("a", "b"):
+            disk.values["default", name] = LastValue(
+                "default", name, encode_frame(Message(kinds.EVENT, name, bytes(5000))), 1
+            )
+        core = core_with_last_values(disk, values_max=1, bytes_max=5000)
+        ann = core.connect("ann")
+        publish_retained(ann, "a", b"x", seq=0)
+        self.assertEqual(request_last_values(core, ann, "*"), ({"a": b"x", "b": bytes(5000)}, ""))
 
     def test_reading_needs_subscribe_permission(self) -> None:
         core = core_with_last_values()

@@ -1,6 +1,6 @@
 """A node reports the limits that all realms share when they are nearly reached. See also ``test_neighbours``."""
 
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
 from twisted.logger import formatEvent
 
 from relay.core.overload import REPORT_S
@@ -39,6 +39,16 @@ class CapacityTests(InProcessCase):
         self.wait(self.connect().publish("room", "open", flags=("retained",)))
         (problem,) = self.problems()
         self.assertIn("last_values.values_max", problem)
+
+    def test_each_acknowledged_last_value_of_a_history_is_found_by_a_pattern(self):
+        self.start(last_values={"values_max": 1}, channels=[{"pattern": "car.*", "history": {"kind": "durable"}}])
+        client = self.connect()
+        together = [ensureDeferred(client.publish(name, 1, flags=("retained",))) for name in ("car.1", "car.2")]
+        self.wait(gatherResults(together))
+
+        with self.assertRaisesRegex(Full, "last_values.values_max"):
+            self.wait(client.publish("car.3", 1, flags=("retained",)))
+        self.assertEqual([event.name for event in self.wait(client.last_values("car.*"))], ["car.1", "car.2"])
 
     def test_jobs_in_memory(self):
         self.start(store={"kind": "memory", "memory_bytes_max": 100_000})
