@@ -14,9 +14,10 @@
 The module ``messages`` defines the messages in the diagram, and ``transport`` carries them, even within one node. A
 gateway learns a room's location from the messages it receives, and a room finds a session by its ID. Rooms and sessions
 can therefore migrate without notifying each other. ``manager`` assembles the components, ``room_types`` validates the
-application's classes, and ``migration`` serializes rooms, with ``hidden_state`` for the fields that players do not see.
-``checks``, ``differences`` and ``mentions`` find what a migration would lose. ``settings`` reads a room's settings, and
-``reservations`` holds seats during an asynchronous ``admit``. ``problems`` reports failed saves and restorations.
+application's classes, and ``migration`` serializes rooms, with ``hidden_state`` and ``private_attributes`` for what
+players do not see. ``checks``, ``differences`` and ``mentions`` find what a migration would lose. ``settings`` reads a
+room's settings, and ``reservations`` holds seats during an asynchronous ``admit``. ``problems`` reports failed saves
+and restorations.
 ``checkpoints`` lets a room outlive its process, and ``hang_watch`` names such a room if it hangs.
 ``returning_users`` gives back a seat without its key, and ``seat_count`` counts the rooms of a session.
 ``endings`` keeps the results of matches for members who were away.

@@ -4,9 +4,9 @@ A state migrates in its *shown* form, which players get too, and which nodes of 
 is the input from which the models recreate it: with the excluded fields, without the computed ones, and with each field
 under a key that validation reads. The delta between the two travels as a *supplement*.
 
-A supplement also has the values behind secrets and serializers. The receiver must be able to restore it, and no
-hidden value may end up in a dictionary or a plain text, where players would see it. The sender therefore restores its
-own supplement before it sends it.
+A supplement also has private attributes, and the values behind secrets and serializers. The receiver must be able to
+restore it, and no hidden value may end up in a dictionary or a plain text, where players would see it. The sender
+therefore restores its own supplement before it sends it.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from relay.core.rooms.mentions import may_restore_attribute, names_used_by
+from relay.core.rooms.private_attributes import encode_private_attributes, set_private_attributes
 from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.state_deltas import compute_delta, values_differ
 from relay.wire.bodies import encode_json
@@ -60,6 +61,17 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
     """Return what ``shown``, the decoded JSON of ``state``, lacks."""
     if not room_type.state_models:
         return Supplement(b"", {})
+    supplement = _supplement_fields(room_type, state, shown)
+    private = encode_private_attributes(
+        room_type.room_class, state, lambda: restore_state(room_type, msgspec.to_builtins(shown), supplement.data)
+    )
+    if not private:
+        return supplement
+    delta, removed = msgspec.json.decode(supplement.data) if supplement.data else ({}, [])
+    return supplement._replace(data=msgspec.json.encode(({**delta, "private": private}, removed)))
+
+
+def _supplement_fields(room_type: RoomType, state: Any, shown: Any) -> Supplement:
     completer = _Completer(room_type)
     supplement = _build_supplement(completer, room_type, state, shown)
     if completer.secrets and not supplement.data:
@@ -226,7 +238,10 @@ def _convert_complete(
     delta, removed = msgspec.json.decode(supplement)
     # ``adapt`` may modify its argument, so it gets a deep copy.
     complete = msgspec.to_builtins(apply_delta({"state": shown}, delta, removed))
-    return room_type.convert_state(adapt(complete["state"]))
+    state = room_type.convert_state(adapt(complete["state"]))
+    if "private" in complete:
+        set_private_attributes(state, complete["private"])
+    return state
 
 
 def _describe_failure(error: Exception) -> str:

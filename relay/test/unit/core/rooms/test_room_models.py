@@ -26,6 +26,12 @@ class Table(BaseModel, arbitrary_types_allowed=True):
     deck: list[int] = Field([], exclude=True)
 
 
+class Noted(Table):
+    _note: str = ""
+    _seen: set[int] = pydantic.PrivateAttr(default_factory=set)
+    _other = None
+
+
 class Password(BaseModel):
     code: str = SECRET_TEXT
     write = pydantic.field_serializer("code")(lambda code: MASK)
@@ -253,14 +259,37 @@ class MigrationTests(ModelCase):
             self.assertRaises(Unsupported, migration.serialize_room, self.runner())
         self.assertIn("self.state.code becomes asterisks", formatEvent(events[0]))
 
-    def test_private_attribute_is_named(self):
-        class Noted(Table):
-            _note: str = ""
+    def test_private_attributes_are_kept_and_stay_hidden(self):
+        state = {"north": [Noted(deck=[7]), Noted()]}
+        state["north"][1]._note = "marked"
+        state["north"][1]._seen = {3, 4}
+        self.assert_kept(state, dict[str, list[Noted]])
+        self.assertEqual(self.ann.read(), {"north": [{"pot": 0}] * 2})
 
+    def test_private_attribute_that_json_would_change_is_named(self):
+        state = Noted()
+        state._other = {1}
+        self.migrate(room_with(state))
+        self.assertRegex(self.warnings[0], r"^self.state._other changes from set .*save\(\)")
+
+    def test_private_reference_into_the_state_is_not_copied(self):
+        state = Noted(deck=[7])
+        state._other = state.deck
+        self.assertIsNone(self.migrate(room_with(state))._other)
+        self.assertIn("self.state._other changes", self.warnings[0])
+
+    def test_room_that_carries_a_private_attribute_itself_finds_it_empty(self):
         state = Noted()
         state._note = "marked"
-        self.migrate(room_with(state))
-        self.assertRegex(self.warnings[0], r"^self.state._note changes its value .*save\(\)")
+
+        class Saving(room_with(state)):
+            def save(self):
+                return self.state._note
+
+            def restore(self, saved):
+                self.state._note += saved
+
+        self.assertEqual(self.migrate(Saving)._note, "marked")
 
     def test_model_that_returns_as_a_dictionary_reveals_nothing(self):
         ambiguous = Annotated[dict | Table, Field(union_mode="left_to_right")]
@@ -388,7 +417,7 @@ class GeneratedTypeTests(ModelCase):
         self.assertNotRegex(str(warnings), f"{SECRET_TEXT}|{HIDDEN_TEXT}")
 
     @settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
-    @given(typed_values(["model"], without=["private attribute", "subclass", "smart union", "ordered union"]))
+    @given(typed_values(["model"], without=["subclass", "smart union", "ordered union"]))
     def test_model_with_unambiguous_types_comes_back_equal(self, example):
         module = example.load()
         self.assertEqual(self.reload(module.value, module.Annotation), (True, []))
