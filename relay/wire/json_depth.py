@@ -13,6 +13,8 @@ _NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b'[]{}"'))
 
 def is_deeper_than(document: bytes, depth_max: int) -> bool:
     """Return whether valid JSON has more than ``depth_max`` levels."""
+    if len(document) <= depth_max:
+        return False
     structure = document.translate(_BRACKET_STEPS, _NOT_STRUCTURE)
     if structure.count(_OPENING_STEP) <= depth_max:
         return False

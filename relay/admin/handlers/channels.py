@@ -212,7 +212,7 @@ class ChannelOperations:
     def _describe_message(self, message: Message, caller: Caller) -> MessageShown:
         get = message.get
         plain = self._hub.undo_filters(message) if get(kinds.FILTERS) else message
-        value: dict[str, Any] = describe_body(plain.body, plain.codec, caller.verbatim_bodies)
+        value: dict[str, Any] = describe_body(plain.body, plain.codec, caller.verbatim_bodies, caller.embeds_json)
         return MessageShown(
             offset=get(kinds.OFFSET, 0),
             at_ms=get(kinds.ACCEPTED_AT, 0),

@@ -197,6 +197,8 @@ class RestApi:
         caller = with_trace_context(caller, request)
         if request.get(b"relay-bodies") == b"verbatim":
             caller = attrs.evolve(caller, verbatim_bodies=True)
+        elif operation.name in ("call", "channel.history") and not is_msgpack:  # No other node's reply is decoded.
+            caller = attrs.evolve(caller, embeds_json=True)
 
         data = request.read_nowait()  # Most bodies have already arrived, which saves a coroutine.
         if data is None:

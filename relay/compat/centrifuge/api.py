@@ -24,6 +24,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+import attrs
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from twisted.internet.defer import Deferred
@@ -255,7 +256,7 @@ class CentrifugoMethods:
     async def _rpc(self, params: ApiParams, caller: Caller) -> Json:
         data = b"" if params.params is UNSET else bytes(params.params)
         call = messages.Call(name=name_of(params.method), data=data, codec="json" if data else "raw")
-        answer = await self._dispatcher.execute(messages.CALL, call, caller)
+        answer = await self._dispatcher.execute(messages.CALL, call, attrs.evolve(caller, embeds_json=True))
         return {"data": _body_value(answer)}
 
     # --- channels ---------------------------------------------------------------------------------------------------
@@ -293,7 +294,7 @@ class CentrifugoMethods:
             before=since.offset if params.reverse else 0,
         )
 
-        history = await self._dispatcher.execute(channels.HISTORY, request, caller)
+        history = await self._dispatcher.execute(channels.HISTORY, request, attrs.evolve(caller, embeds_json=True))
         if history.stale:
             raise errors.Unavailable(STALE)
         if since.epoch and since.epoch != history.epoch:

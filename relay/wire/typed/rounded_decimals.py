@@ -22,7 +22,7 @@ def refuse_rounded_decimals(body: bytes, value: Any, name: str) -> None:
 
     numbers: list[str] = []
     msgspec.json.Decoder(float_hook=numbers.append).decode(body)
-    rounded = {Decimal(repr(float(number))) for number in numbers if _is_rounded(number)}
+    rounded = {Decimal(repr(float(number))) for number in numbers if is_rounded(number)}
     if not rounded:
         return
     decimals = find_objects(value, lambda cls: cls is Decimal, enters_models=True)
@@ -31,7 +31,8 @@ def refuse_rounded_decimals(body: bytes, value: Any, name: str) -> None:
         raise Refusal([((name,) if name else (), reason)], omitted=0)
 
 
-def _is_rounded(number: str) -> bool:
+def is_rounded(number: str) -> bool:
+    """Return whether a JSON number changes if it is read as a float and written again."""
     try:
         return Decimal(number) != Decimal(repr(float(number)))
     except InvalidOperation:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+from base64 import b64decode
+
+from relay.admin.handlers._retained import RetainedOperations
 from relay.admin.handlers.bodies import describe_body
 from relay.cli.admin_run import format_table
 from relay.config.api import Api
@@ -9,6 +13,8 @@ from relay.test.campaigns.fuzz_targets import subscribe_bystanders
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
 from relay.wire.bodies import DEPTH_MAX
+
+LOSSY_BODIES = [b'{"sum": 12345678901234567.89}', b"[1E-400]", b'{"a":1,"a":2}', rb'{"a":1,"a":"\u003A"}']
 
 
 class UnusualBodyTests(ApiCase):
@@ -21,6 +27,32 @@ class UnusualBodyTests(ApiCase):
         self.assertEqual(
             [("body" in message, "data" in message) for message in messages], [(True, False), *[(False, True)] * 2]
         )
+
+    def test_history_keeps_what_decoding_would_change(self):
+        self.use(Api(this_machine="read"))
+        ann = self.core.connect("ann")
+        for body in (*LOSSY_BODIES, b"1e999"):
+            ann.send(kinds.PUBLISH, "kept.a", body, codec=kinds.JSON)
+        page = self.ask("channel.history", b'{"channel":"kept.a"}').body
+        self.assertEqual([body for body in LOSSY_BODIES if body not in page], [])
+        self.assertEqual(b64decode(json.loads(page)["messages"][-1]["data"]), b"1e999")
+
+    def test_last_value_that_decoding_would_change_is_shown_as_bytes(self):
+        RetainedOperations(self.dispatcher, self.core.hub, self.core.router, self.requester)
+        self.use(Api(this_machine="read"))
+        ann = self.core.connect("ann")
+        for number, body in enumerate(LOSSY_BODIES):
+            ann.send(kinds.PUBLISH, f"sum.{number}", body, codec=kinds.JSON, flags=kinds.RETAINED)
+        values = self.json("retained.list", b"{}")["values"]
+        self.assertEqual([b64decode(value.get("data", "")) for value in values], LOSSY_BODIES)
+
+    def test_body_that_is_only_spelled_differently_is_decoded(self):
+        for body in (
+            b'{"at": "12:30", "sum": 1.50, "tiny": 1e-07, "id": 12345678901234567890123}',
+            b"[0.30000000000000004, 0.10000000000000001, 1.0000000000000000000, 1e-300]",
+            rb'{"\u003a": "\\u003a \u003c \u00e9"}',
+        ):
+            self.assertEqual(describe_body(body, kinds.JSON), {"body": json.loads(body)})
 
     def test_body_that_wamp_cannot_encode_reaches_later_subscribers(self):
         subscribe_bystanders(self.core)
