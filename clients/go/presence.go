@@ -79,6 +79,8 @@ type Presence struct {
 	// Count is the number of members. The server truncates Members if there are very many.
 	Count   int
 	Members []Member
+	// Unsure is the number of nodes whose members are missing, because they were unreachable or did not answer.
+	Unsure int
 }
 
 // UserPresence describes whether a user is online.
@@ -87,6 +89,8 @@ type UserPresence struct {
 	Sessions int
 	// LastSeen is zero if the user is online or has never been seen.
 	LastSeen time.Time
+	// Unsure is the number of nodes that were unreachable or did not answer. The user may have sessions there.
+	Unsure int
 }
 
 // Presence returns the members of a channel.
@@ -94,9 +98,10 @@ func (c *Client) Presence(ctx context.Context, channel string) (Presence, error)
 	var body struct {
 		Count   int          `json:"count"`
 		Members []memberBody `json:"members"`
+		Unsure  int          `json:"unsure"`
 	}
 	_, err := c.query(ctx, &wireFrame{Kind: kindPresence, Name: channel}, &body)
-	return Presence{body.Count, newMembers(body.Members...)}, err
+	return Presence{body.Count, newMembers(body.Members...), body.Unsure}, err
 }
 
 // UserPresence returns whether a user is online.
@@ -105,11 +110,12 @@ func (c *Client) UserPresence(ctx context.Context, user string) (UserPresence, e
 		Online   bool  `json:"online"`
 		Sessions int   `json:"sessions"`
 		LastSeen int64 `json:"last_seen"`
+		Unsure   int   `json:"unsure"`
 	}
 	f := &wireFrame{Kind: kindPresence}
 	f.SetText(fieldUser, user)
 	_, err := c.query(ctx, f, &body)
-	return UserPresence{body.Online, body.Sessions, fromUnixMilli(body.LastSeen)}, err
+	return UserPresence{body.Online, body.Sessions, fromUnixMilli(body.LastSeen), body.Unsure}, err
 }
 
 // SetInfo replaces the value, encoded as JSON, that the channel's presence shows for this client. If the server rejects

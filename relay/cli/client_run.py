@@ -484,6 +484,8 @@ async def _last(client: Client, options: Options) -> int:
             },
             f"{event.name}  {format_utc(at_ms)}  <{sender_name(event)}>  {line}",
         )
+    if events.stale:
+        echo("relay: these values may be out of date, because the node is cut off or catching up", err=True)
     if len(events) == limit and not as_json:
         echo(f"relay: there may be more: --after {events[-1].name}", err=True)
     return 0
@@ -667,6 +669,7 @@ async def _presence(client: Client, options: Options) -> int:
     as_json = options["as_json"]
     if not channel:
         status = await client.online(options["of"])
+        _warn_of_missing_nodes(status.unsure)
         line = f"online, {_pluralize(status.sessions, 'session')}"
         if not status.online:
             line = f"last seen {format_local_time(status.last_seen)}" if status.last_seen else "never seen"
@@ -683,6 +686,7 @@ async def _presence(client: Client, options: Options) -> int:
         return 0
 
     members = await client.presence(channel, count_only=options["count_only"])
+    _warn_of_missing_nodes(members.unsure)
     if options["count_only"]:
         show_result(as_json, {"channel": channel, "count": members.count}, str(members.count))
         return 0
@@ -696,6 +700,11 @@ async def _presence(client: Client, options: Options) -> int:
     if members.count > len(members.members) and not as_json:
         echo(f"relay: {members.count} in all", err=True)
     return 0
+
+
+def _warn_of_missing_nodes(count: int) -> None:
+    if count:
+        echo(f"relay: this leaves out {_pluralize(count, 'node')} that did not answer", err=True)
 
 
 _COMMANDS: Final[dict[str, Command]] = {

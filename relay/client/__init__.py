@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from relay.client.coordination.leases import LeaseLost
     from relay.client.coordination.transactions import Delete, Get, Key, Put
     from relay.client.direct.conversation import Direct
-    from relay.client.events import Answer, Call, Published, Pushed
+    from relay.client.events import Answer, Call, LastValues, Published, Pushed
     from relay.client.last_values_view import LastValuesView
     from relay.client.options import ClientOptions, DirectSettings, KcpSettings, SecureChannel, TlsFiles
     from relay.client.protocol.connection import CannotConnect
@@ -70,9 +70,9 @@ if TYPE_CHECKING:
 __all__ = [
     "Answer", "ApplicationError", "Call", "CannotConnect", "Changed", "Client", "ClientOptions", "Consumption",
     "Delete", "Delivery", "Direct", "DirectSettings", "Event", "FailJob", "Get", "History", "JobInterrupted",
-    "JobStatus", "JoinedRoom", "KcpSettings", "Key", "LastValuesView", "LeaseLost", "Published", "Pushed", "Pushes",
-    "Put", "Queued", "Registration", "RelayError", "Replies", "RetryJob", "SecureChannel", "Subscription", "TlsFiles",
-    "connect",
+    "JobStatus", "JoinedRoom", "KcpSettings", "Key", "LastValues", "LastValuesView", "LeaseLost", "Published",
+    "Pushed", "Pushes", "Put", "Queued", "Registration", "RelayError", "Replies", "RetryJob", "SecureChannel",
+    "Subscription", "TlsFiles", "connect",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -82,7 +82,7 @@ _EXPORTS = {
     "relay.client.coordination.leases": ("LeaseLost",),
     "relay.client.coordination.transactions": ("Delete", "Get", "Key", "Put"),
     "relay.client.direct.conversation": ("Direct",),
-    "relay.client.events": ("Answer", "Call", "Published", "Pushed"),
+    "relay.client.events": ("Answer", "Call", "LastValues", "Published", "Pushed"),
     "relay.client.options": ("ClientOptions", "DirectSettings", "KcpSettings", "SecureChannel", "TlsFiles"),
     "relay.client.protocol.connection": ("CannotConnect",),
     "relay.client.protocol.effects": ("Changed",),

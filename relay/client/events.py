@@ -73,6 +73,16 @@ class Answer(msgspec.Struct, frozen=True):
     metadata: dict[str, str] | None = None
 
 
+class LastValues(tuple[Event, ...]):
+    """The events that ``Client.last_values`` returns.
+
+    Attributes:
+        stale: Whether they may be out of date, because the node is cut off from the others or catching up.
+    """
+
+    stale: bool = False
+
+
 class Published(msgspec.Struct, frozen=True):
     """The result of ``Client.publish``.
 

@@ -155,16 +155,17 @@ class RetainedOperations:
         names, next_cursor = await self._values.find_names(
             realm, request.pattern, is_listed, request.after, request.limit, may_see
         )
+        stale = self._router.last_values.completeness.is_stale
         rows: list[RetainedShown] = []
         size = 0
         for start in range(0, len(names), READS_MAX):
             entries = await self._values.read(realm, names[start : start + READS_MAX])
             for entry in entries.values():
                 if size >= PAGE_BYTES:
-                    return RetainedPage(values=tuple(rows), next=rows[-1].channel)
+                    return RetainedPage(values=tuple(rows), next=rows[-1].channel, stale=stale)
                 rows.append(self._values.describe(entry, caller))
                 size += rows[-1].size
-        return RetainedPage(values=tuple(rows), next=next_cursor)
+        return RetainedPage(values=tuple(rows), next=next_cursor, stale=stale)
 
     async def _delete(self, request: DeleteRetained, caller: Caller) -> RetainedDeleted:
         require(caller.name_permissions, "manage", "channel", request.channel)

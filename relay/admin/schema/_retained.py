@@ -53,6 +53,7 @@ class RetainedPage(InRealm, frozen=True, kw_only=True):
 
     values: Annotated[tuple[RetainedShown, ...], field(1, "in the order of their channels")]
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
+    stale: Annotated[bool, field(3, "the node is cut off or catching up, so this may be out of date")] = False
 
 
 class DeleteRetained(Request, frozen=True, kw_only=True):

@@ -111,6 +111,7 @@ class MembersShown(InRealm, frozen=True, kw_only=True):
 
     count: Annotated[int, field(1, "number of members")]
     members: Annotated[tuple[MemberShown, ...], field(2, "the members, up to limits.presence_list_max")] = ()
+    unsure: Annotated[int, field(3, "number of nodes whose members are missing, because they did not answer")] = 0
 
 
 class AskHistory(Request, frozen=True, kw_only=True):

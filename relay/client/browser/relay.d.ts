@@ -378,8 +378,12 @@ export class Client extends EventTarget {
     Promise<Subscription>;
   /** Fetches up to `limit` (by default 100) stored events with offsets between `after` and `before`. */
   history<T = Value>(channel: string, options?: HistoryOptions): Promise<History<T>>;
-  /** Fetches the last value (retained message) of each matching channel, sorted by name and starting after `after`. */
-  lastValues<T = Value>(pattern: string, options?: { after?: string; limit?: number }): Promise<Incoming<T>[]>;
+  /**
+   * Fetches the last value (retained message) of each matching channel, sorted by name and starting after `after`. The
+   * array has `stale` if the node is cut off from the others or catching up.
+   */
+  lastValues<T = Value>(pattern: string, options?: { after?: string; limit?: number }):
+    Promise<Incoming<T>[] & { stale?: true }>;
   /**
    * Sets the last will, which the server publishes if this client disconnects without calling `close`. It is published
    * `delayMs` after the connection is lost, or by default when the session ends. An empty `channel` removes it.
@@ -419,10 +423,11 @@ export class Client extends EventTarget {
     Promise<{ unregister(): Promise<void> }>;
   /** Sets the handler for pushes named `name`. Pushes without a handler are dispatched as `push` events. */
   onPush<T = Value>(name: string, handler: (event: Incoming<T>) => void | Promise<void>): void;
-  /** Resolves with the members of a channel, or only their count. */
-  presence(channel: string, options?: { countOnly?: boolean }): Promise<{ count: number; members: Member[] }>;
-  /** Resolves with whether a user is online. */
-  presence(of: { user: string }): Promise<UserState>;
+  /** Resolves with the members of a channel, or only their count. Those on `unsure` unreachable nodes are missing. */
+  presence(channel: string, options?: { countOnly?: boolean }):
+    Promise<{ count: number; members: Member[]; unsure: number }>;
+  /** Resolves with whether a user is online. The user may have further sessions on `unsure` unreachable nodes. */
+  presence(of: { user: string }): Promise<UserState & { unsure: number }>;
   /** Opens a peer-to-peer conversation, and resolves when the other client accepts. See docs/guides/peer-to-peer.md. */
   direct(target: string | { user: string; device?: string } | { session: string }, options?: { info?: Value }):
     Promise<Direct>;

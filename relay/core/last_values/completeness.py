@@ -51,6 +51,12 @@ class Completeness:
         for authority in self._authorities:
             await authority.confirm()
 
+    @property
+    def is_stale(self) -> bool:
+        """Whether the process knows, without asking, that it may lack values."""
+        reachability = self._hub.reachability
+        return self.is_catching_up() or (reachability is not None and reachability.is_cut_off())
+
     def delay_readers_while(self, is_catching_up: Callable[[], bool]) -> None:
         """Set the function that says whether the node is catching up, while the node is being assembled."""
         self.is_catching_up = is_catching_up

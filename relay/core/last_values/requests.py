@@ -272,7 +272,8 @@ class LastValueRequestHandler:
             return
 
         continue_after = self._send_values(session, message, options, entries, has_more=bool(page_end))
-        session.send(write(kinds.REPLY, LastValuesEnd(continue_after), message.seq))
+        end = LastValuesEnd(continue_after, stale=self._table.completeness.is_stale)
+        session.send(write(kinds.REPLY, end, message.seq))
 
     def _send_values(
         self,

@@ -33,7 +33,7 @@ from relay import errors
 from relay.config import ChannelRule
 from relay.core.authorization import USER_CHANNEL_PREFIX
 from relay.core.channel_access import authorize_read, is_excluded
-from relay.core.internode.outbound import reports_shared_events
+from relay.core.internode.outbound import count_unreachable, reports_shared_events
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.presence.batches import PresenceBatcher
 from relay.core.presence.counts import UserCounter
@@ -140,10 +140,10 @@ class Presence:
         session = query.session
         self.batcher.catch_up(session, query.name)
         members = self.members(session.realm, query.name, query.is_listed, answers.members())
-        unanswered = answers.unanswered
+        members = msgspec.structs.replace(members, unsure=max(answers.unanswered, count_unreachable(self._hub)))
 
         def reply(body: object) -> None:
-            session.send(with_unanswered(unanswered, write(kinds.REPLY, body, query.seq)), ahead=True)
+            session.send(write(kinds.REPLY, body, query.seq), ahead=True)
 
         if query.wants_user_count and len(members.members) < members.count:
             self._add_user_count(session.realm, query.name, members, reply)
@@ -605,13 +605,6 @@ class Presence:
                 hub.deliver(event, watchers)
         if hub.on_lifecycle_event is not None and to_webhooks:
             hub.on_lifecycle_event(LifecycleEvent(kinds.KINDS[kind], realm_name, at_ms, name))
-
-
-def with_unanswered(nodes: int, reply: Message) -> Message:
-    """Add a field to ``reply`` with the number of nodes that did not respond, and return ``reply``."""
-    if nodes:
-        reply.fields = {kinds.UNSURE: nodes}
-    return reply
 
 
 def _event(kind: int, name: str, member: Member, sender: Sender) -> Message:

@@ -16,8 +16,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from relay import errors
 from relay.core.authorization import USER_CHANNEL_PREFIX, authorize
+from relay.core.internode.outbound import count_unreachable
 from relay.core.internode.peers import Hosts
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.util.coroutines import defer_outcome
@@ -100,10 +103,8 @@ class UserPresenceTracker:
                         return
                     status = change
 
-                reply = write(kinds.REPLY, status, message.seq)
-                if unanswered:
-                    reply.fields = {kinds.UNSURE: unanswered}
-                session.send(reply)
+                status = replace(status, unsure=max(unanswered, count_unreachable(self._hub)))
+                session.send(write(kinds.REPLY, status, message.seq))
 
             self.find(realm, user, on_local_presence)
 

@@ -16,7 +16,7 @@ from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import Unavailable
 from relay.test.support.paths import DOCS
-from relay.test.support.polling import until, when_available
+from relay.test.support.polling import until, until_response, when_available
 from relay.test.support.servers.node_process import running
 from relay.test.support.servers.redis_process import RedisProcess, sharing
 
@@ -98,7 +98,8 @@ class SharedRedisTests(SynchronousTestCase):
         for client in (ann, bob):
             presence = await client.presence("room")
             self.assertEqual(sorted(member.user for member in presence.members), ["ann", "bob"])
-        self.assertTrue((await ann.online("bob")).online)
+        status = await ann.online("bob")
+        self.assertEqual((status.online, status.unsure, (await ann.last_values("*")).stale), (True, 0, False))
         await bob.register("add", lambda pull: sum(pull.value))
         self.assertEqual((await ann.pull("add", [1, 2])).value, 3)
 
@@ -195,6 +196,10 @@ class SharedRedisTests(SynchronousTestCase):
     async def kill_redis(self, local: list[int]) -> None:
         self.redis.end(signal.SIGKILL)
         await self.check_during_outage(local)
+        async with await connect(self.nodes[0].tcp, user="dan") as dan:
+            await until_response(lambda: dan.presence("room"), lambda presence: presence.unsure)
+            await until_response(lambda: dan.online("bob"), lambda status: status.unsure)
+            await until_response(lambda: dan.last_values("*"), lambda values: values.stale)
         await asyncio.to_thread(self.redis.start)
 
     async def restart_redis(self, local: list[int]) -> None:

@@ -53,7 +53,7 @@ class ChannelTests(ApiCase):
         self.assertEqual((member["device"], member["info"]), ("phone", {"mood": "good"}))
 
         presence = self.json("channel.presence?channel=room.1&count_only=true", method="GET")
-        self.assertEqual(presence, {"realm": "default", "count": 1, "members": []})
+        self.assertEqual(presence, {"realm": "default", "count": 1, "members": [], "unsure": 0})
 
     def test_history_is_paged(self):
         client = self.core.connect("ann")

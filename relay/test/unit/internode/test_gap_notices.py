@@ -16,6 +16,7 @@ from relay.test.support.fixtures.mqtt import MqttNode
 from relay.test.support.fixtures.resuming_client import ResumingClient
 from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
+from relay.wire.handshake import LastValuesEnd, Members, UserPresence, read
 from relay.wire.message import Message
 from relay.wire.runs import Run
 
@@ -241,6 +242,27 @@ class UnsureTests(ClusterCase):
 
     def test_push_to_everybody(self):
         self.assertEqual(self.unsure_of(kinds.PUSH, all=True), 1)
+
+    def reply_in_a_partition(self, kind, name, reply_type, **fields):
+        self.cluster.partition(1)
+        seq = self.bob.send(kind, name, **fields)
+        self.cluster.settle()
+        return read(self.bob.reply_to(seq), reply_type)
+
+    def test_members(self):
+        self.assertEqual(self.reply_in_a_partition(kinds.PRESENCE, "news", Members), Members(0, unsure=1))
+
+    def test_status_of_a_user(self):
+        status = self.reply_in_a_partition(kinds.PRESENCE, "", UserPresence, user="ann")
+        self.assertEqual((status.online, status.unsure), (False, 1))
+
+    def test_last_values_are_stale_on_the_side_that_is_cut_off(self):
+        self.cluster.cut_off = {2}
+        self.assertTrue(self.reply_in_a_partition(kinds.LAST_VALUES, "*", LastValuesEnd).stale)
+
+    def test_last_values_are_not_stale_on_the_other_side(self):
+        self.cluster.cut_off = {1}
+        self.assertFalse(self.reply_in_a_partition(kinds.LAST_VALUES, "*", LastValuesEnd).stale)
 
     def test_pushes_form_no_run(self):
         core = self.cluster.cores[2]
