@@ -37,7 +37,7 @@ from relay.admin.rest.plain_publish import PlainPublishing
 from relay.admin.schema.application import DESCRIBE_APPLICATION, DescribeApplication
 from relay.admin.schema.base import Operation, Reply
 from relay.admin.schema.catalog import OPERATIONS
-from relay.admin.schema.messages import CALL, PUBLISH
+from relay.admin.schema.messages import CALL, PUBLISH, request_decoder
 from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken
 from relay.core.auth.revocation_entries import ALL_REALMS
 from relay.http.message import JSON, NO_STORE, Handler, HttpError, Response, RouteLimits
@@ -50,6 +50,7 @@ from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
 from relay.wire.names import EVERY_REALM
 from relay.wire.size_limits import describe_fault
 from relay.wire.spelling import closest_name
+from relay.wire.typed.rounded_decimals import is_rounded
 
 PREFIX: Final = "/api/v1/"
 SHORTHAND_FIELDS: Final = {PUBLISH.name: "channel", CALL.name: "name"}
@@ -317,11 +318,16 @@ def _decode_msgpack(request_type: type[msgspec.Struct], data: bytes) -> Any:
 def _decode_json(request_type: type[msgspec.Struct], data: bytes) -> Any:
     """Decode a JSON request, accepting 5.0 for an integer because some languages write it that way."""
     try:
-        return msgspec.json.decode(data, type=request_type)
+        return request_decoder(request_type).decode(data)
     except msgspec.ValidationError as error:
         if not str(error).startswith("Expected `int") or "got `float`" not in str(error):
             raise
-        return msgspec.convert(floats_to_ints(msgspec.json.decode(data)), request_type)
+        exact = msgspec.json.Decoder(float_hook=_read_float).decode(data)
+        return request_decoder(request_type).decode(msgspec.json.encode(floats_to_ints(exact)))
+
+
+def _read_float(text: str) -> float | msgspec.Raw:
+    return msgspec.Raw(text) if is_rounded(text) else float(text)
 
 
 def _parse_query(query: str, request_type: type[msgspec.Struct]) -> dict[str, str]:

@@ -16,7 +16,7 @@ from relay.admin.auth import ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.messages import published_of
 from relay.admin.rest import problems
-from relay.admin.schema.messages import PlainPublish
+from relay.admin.schema.messages import PlainPublish, request_decoder
 from relay.dialects.payloads import is_json
 from relay.http.message import Response
 from relay.http.request import Request
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 JSON_MEDIA_TYPES: Final = (b"application/json", b"", b"application/x-www-form-urlencoded")
 
 
-_decode: Final = msgspec.json.Decoder(PlainPublish).decode
+_decode: Final = request_decoder(PlainPublish).decode
 _encode: Final = msgspec.json.Encoder().encode
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Annotated, Any, Final
 
-from msgspec import UNSET, Meta, Struct, UnsetType, structs
+from msgspec import UNSET, Meta, Raw, Struct, UnsetType, structs
+from msgspec.json import Decoder
 
 from relay.admin.schema.base import (
     TEXT_LETTERS_MAX,
@@ -228,6 +230,13 @@ class Batch(Request, frozen=True, kw_only=True):
     def redacted(self) -> Batch:
         """Remove the bodies and metadata, for logging."""
         return Batch(steps=tuple(step.redacted() for step in self.steps))
+
+
+@cache
+def request_decoder[T](request_type: type[T]) -> Decoder[T]:
+    """Return a decoder for a request. The decimals in a ``body`` stay text, because a float could round them."""
+    has_messages = issubclass(request_type, Content | Batch | PlainPublish)
+    return Decoder(request_type, float_hook=Raw if has_messages else None)
 
 
 class Stepped(Reply, frozen=True, kw_only=True, omit_defaults=True):

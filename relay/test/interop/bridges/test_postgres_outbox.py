@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Outbox
+from relay.client import connect
 from relay.errors import ConfigError
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import NodeProcess
@@ -106,6 +107,17 @@ class DeliveryTests(OutboxTestCase):
                 "UPDATE relay_outbox SET method = method WHERE id = (SELECT min(id) FROM relay_outbox)"
             )
         self.assertEqual(self.final_history("reordered"), [0, 1, 2])
+
+    def test_numeric_keeps_its_digits(self):
+        payload = "jsonb_build_object('channel', 'digits', 'body', 12345678901234567.89)"
+        self.connection.execute(f"INSERT INTO relay_outbox (method, payload) VALUES ('publish', {payload})")
+        self.wait_until_empty()
+
+        async def read_bodies():
+            async with await connect(self.node.url, token=self.node.token("ann")) as client:
+                return [event.body for event in (await client.history("digits")).events]
+
+        self.assertEqual(asyncio.run(read_bodies()), [b"12345678901234567.89"])
 
     def test_only_committed_rows_are_sent(self):
         with self.connection.transaction(force_rollback=True):

@@ -37,6 +37,17 @@ class UnusualBodyTests(ApiCase):
         self.assertEqual([body for body in LOSSY_BODIES if body not in page], [])
         self.assertEqual(b64decode(json.loads(page)["messages"][-1]["data"]), b"1e999")
 
+    def test_request_keeps_the_digits_of_its_body(self):
+        self.use(Api(this_machine="admin"))
+        body = b'{"sum":12345678901234567.89}'
+        publication = b'{"channel":"kept.a","body":%s}' % body
+        self.json("publish", publication)
+        self.json("publish", publication)  # The caller is known by now, so this takes the shortcut.
+        self.json("publish", b'{"channel":"kept.a","body":%s,"ttl_ms":6e4}' % body)
+        self.json("broadcast", b'{"channels":["kept.a"],"body":%s}' % body)
+        self.json("batch", b'{"steps":[{"publish":%s}]}' % publication)
+        self.assertEqual(self.ask("channel.history", b'{"channel":"kept.a"}').body.count(body), 5)
+
     def test_last_value_that_decoding_would_change_is_shown_as_bytes(self):
         RetainedOperations(self.dispatcher, self.core.hub, self.core.router, self.requester)
         self.use(Api(this_machine="read"))
