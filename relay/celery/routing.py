@@ -18,6 +18,9 @@ from typing import Final, NamedTuple
 from kombu.exceptions import OperationalError
 
 from relay.celery.session import Session
+from relay.client.api import Client
+from relay.client.events import LastValues
+from relay.errors import Unavailable
 from relay.util.bounded_table import BoundedTable
 from relay.wire.names import to_name, to_segment
 
@@ -49,6 +52,14 @@ class StoredExchange(NamedTuple):
 def is_remote_control(name: str) -> bool:
     """Return whether an exchange or queue carries the commands to workers, or their replies."""
     return name.endswith(".pidbox")
+
+
+async def _read_values(client: Client, pattern: str, accept_stale: bool) -> LastValues:
+    # The limit leaves room for the type, and for the binding that shows that there are too many.
+    values = await client.last_values(pattern, limit=_BINDINGS_MAX + 2)
+    if values.stale and not accept_stale:
+        raise Unavailable("the node is cut off or catching up, so it may lack an exchange's bindings; try again later")
+    return values
 
 
 class Routing:
@@ -83,22 +94,25 @@ class Routing:
         self._store(session, exchange, binding.name, b"")
 
     def read_exchange(self, session: Session, exchange: str, age_s_max: float = 0) -> StoredExchange:
-        """Return an exchange as it was at most ``age_s_max`` seconds ago."""
+        """Return an exchange as it was at most ``age_s_max`` seconds ago.
+
+        A caller that accepts an old table also gets one that the node marks as stale, because it must not wait.
+        """
         now = time.monotonic()
         cached = self._cache.get(exchange)
         if cached is not None and now - cached.read_at < age_s_max:
             return cached
 
-        # The limit leaves room for the type, and for the binding that shows that there are too many.
         pattern = self._stored_name(exchange, "**")
-        events = session.request(session.client.last_values, pattern, limit=_BINDINGS_MAX + 2)
+        events = session.request(_read_values, session.client, pattern, accept_stale=age_s_max > 0)
         values = {event.name: event.value for event in events}
         exchange_type = values.pop(self._stored_name(exchange, "type"), "direct")
         if len(values) > _BINDINGS_MAX:
             raise OperationalError(f"relay: exchange {exchange} has over {_BINDINGS_MAX} bindings; delete some queues")
 
         stored = StoredExchange(exchange_type, [Binding(*value) for value in values.values()], now)
-        self._cache.put_newest(exchange, stored)
+        if not events.stale:
+            self._cache.put_newest(exchange, stored)
         return stored
 
     def _stored_name(self, exchange: str, name: str) -> str:

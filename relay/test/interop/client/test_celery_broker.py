@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from functools import partial
 
 import jwt
 from celery import chain
@@ -582,6 +583,22 @@ class TopologyTests(BrokerCase):
         self.addCleanup(redis.close)
         config = guide_config() | {"store": {"kind": "redis"}, "redis": {"address": redis.start().address}}
         self.check_routing_and_control(*(self.enterContext(running(config)) for _ in range(2)))
+
+    def test_node_that_may_lack_bindings_routes_events_but_no_tasks(self):
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        config = guide_config() | {"redis": {"address": redis.start().address}}
+        self.node = self.enterContext(running(config))
+        connection = Connection(broker_url(self.node), connect_timeout=1)
+        self.addCleanup(connection.close)
+        queue = Queue("images", Exchange("files", "topic"), "image.*", channel=connection.default_channel)
+        queue.declare()
+        publish = partial(connection.Producer().publish, {}, "image.png", exchange="files")
+
+        redis.end(signal.SIGKILL)
+        wait_until(lambda: self.request(lambda client: client.last_values("shop.celery.**")).stale)
+        self.assert_refused("may lack an exchange's bindings", publish, headers={"task": "record"})
+        publish(delivery_mode="transient")
 
 
 class ErrorTests(BrokerCase):
