@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import signal
+import sys
 import urllib.error
 import urllib.request
 from functools import partial
@@ -15,12 +17,49 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import Unavailable
-from relay.test.support.paths import DOCS
-from relay.test.support.polling import until, until_response, when_available
-from relay.test.support.servers.node_process import running
+from relay.test.support.go_module import with_module_path
+from relay.test.support.paths import DOCS, PACKAGE, ROOT
+from relay.test.support.polling import TIMEOUT_S, until, until_response, when_available
+from relay.test.support.requirements import require
+from relay.test.support.servers import forking
+from relay.test.support.servers.node_process import NodeProcess, running
 from relay.test.support.servers.redis_process import RedisProcess, sharing
 
 QUEUE_BYTES_MAX = 65_536
+GO_TIMEOUT_S = 600
+"""Generous, because a first run also compiles Go's standard library."""
+PRINT_MARKS_JS = """
+const { connect } = await import(process.argv[1]);
+const client = await connect(process.argv[2], { user: "dan" });
+const values = await client.lastValues("*");
+const members = await client.presence("room");
+const status = await client.presence({ user: "bob" });
+console.log(JSON.stringify([values.stale, members.unsure, status.unsure]));
+await client.close();
+"""
+PRINT_MARKS_GO = """
+package main
+
+import (
+    "context"
+    "fmt"
+    "os"
+
+    "relay.invalid/relay"
+)
+
+func main() {
+    ctx := context.Background()
+    client, err := relay.Connect(ctx, os.Args[1], relay.User("dan"))
+    if err != nil {
+        panic(err)
+    }
+    defer client.Close()
+    members, membersErr := client.Presence(ctx, "room")
+    status, statusErr := client.UserPresence(ctx, "bob")
+    fmt.Println(members.Unsure, membersErr, status.Unsure, statusErr)
+}
+"""
 
 
 class Reader:
@@ -36,10 +75,13 @@ class Reader:
 class SharedRedisTests(SynchronousTestCase):
     def test_messages_cross_nodes_despite_redis_faults(self):
         """The nodes use the ACL from the manual. The steps share them, because they are slow to start."""
+        self.javascript = require("node")
+        self.go = require("go", "checkout")
         page = (DOCS / "integrations/redis.md").read_text()
         (user,) = re.findall(r"^ACL SETUSER (relay .*)$", page, re.MULTILINE)
         login = {"username": "relay", "password": "PASSWORD"}
         config = {
+            "api": {"this_machine": "read"},
             "redis": login | {"silent_s": 3.0, "messages": {"queue_bytes_max": QUEUE_BYTES_MAX}},
             "channels": [{"pattern": "kept.*", "history": {"kind": "redis"}}],
         }
@@ -200,7 +242,44 @@ class SharedRedisTests(SynchronousTestCase):
             await until_response(lambda: dan.presence("room"), lambda presence: presence.unsure)
             await until_response(lambda: dan.online("bob"), lambda status: status.unsure)
             await until_response(lambda: dan.last_values("*"), lambda values: values.stale)
+        await asyncio.to_thread(self.check_marks, self.nodes[0])
         await asyncio.to_thread(self.redis.start)
+
+    def check_marks(self, node: NodeProcess) -> None:
+        """Check that ``stale`` and ``unsure`` reach the other users of a node that is cut off."""
+        self.check_marks_in_javascript(node)
+        self.check_marks_in_go(node)
+        self.check_marks_in_http_api(node)
+        self.check_marks_in_commands(node)
+
+    def check_marks_in_javascript(self, node: NodeProcess) -> None:
+        module = (PACKAGE / "client/browser/relay.js").as_uri()
+        command = [self.javascript, "--input-type=module", "--eval", PRINT_MARKS_JS, module, node.websocket]
+        result = forking.run(command, timeout=TIMEOUT_S, check=True)
+        self.assertEqual(json.loads(result.stdout), [True, 1, 1])
+
+    def check_marks_in_go(self, node: NodeProcess) -> None:
+        program = node.folder / "main.go"
+        program.write_text(with_module_path(PRINT_MARKS_GO, ROOT))
+        result = forking.run([self.go, "run", program, node.tcp], cwd=ROOT / "clients/go", timeout=GO_TIMEOUT_S)
+        self.assertEqual(result.stdout, "1 <nil> 1 <nil>\n", result.stderr)
+
+    def check_marks_in_http_api(self, node: NodeProcess) -> None:
+        def get(operation: str) -> Any:
+            with urllib.request.urlopen(f"{node.page}api/v1/{operation}", timeout=TIMEOUT_S) as response:
+                return json.load(response)
+
+        self.assertIs(get("retained.list")["stale"], True)
+        self.assertEqual(get("channel.presence?channel=room")["unsure"], 1)
+
+    def check_marks_in_commands(self, node: NodeProcess) -> None:
+        def warnings_of(*words: str) -> str:
+            command = [sys.executable, "-m", "relay", *words, "--url", node.tcp, "--user", "dan"]
+            return forking.run(command, timeout=TIMEOUT_S, check=True).stderr
+
+        self.assertIn("may be out of date", warnings_of("last", "*"))
+        self.assertIn("leaves out 1 node", warnings_of("presence", "room"))
+        self.assertIn("leaves out 1 node", warnings_of("presence", "--of", "bob"))
 
     async def restart_redis(self, local: list[int]) -> None:
         self.redis.end(signal.SIGTERM)
