@@ -145,6 +145,7 @@ class ReplicaValues:
         self._searching_until_s = 0.0
         table.completeness.add(self)
         table.completeness.delay_readers_while(self._is_catching_up)
+        table.completeness.mark_stale_while(lambda: not self._parts or not all(slot.is_current for slot in self._parts))
 
     def start(self) -> None:
         """Load the table and follow the log. Call this once the groups serve requests."""

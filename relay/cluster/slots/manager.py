@@ -118,6 +118,7 @@ class SlotGroup:
         supervisor: Checks the replica for damage, and proposes the timestamps by which all replicas expire data.
         caught_up: Whether ``catch_up`` has succeeded. It is reset when this node loses contact with a majority of the
             group.
+        is_current: Whether the group has a leader, and ``catch_up`` has succeeded since this node learned of it.
     """
 
     def __init__(
@@ -136,6 +137,7 @@ class SlotGroup:
         self.store = store
         self.proposer = proposer
         self.caught_up = False
+        self.is_current = False
         self.on_imported: list[Callable[[], object]] = []
         """Called when an import or new epochs have changed a group that was already serving clients."""
         self._machine = machine
@@ -197,6 +199,7 @@ class SlotGroup:
             if self._catching_up.pop(key, None) is not None:
                 if error is None:
                     self.caught_up = True
+                    self.is_current = bool(self.group.leader)
                 done(error)
 
         def index_confirmed(_: None, error: RelayError | None) -> None:
@@ -543,6 +546,8 @@ class SlotManager:
             callback(lambda realm, name: self.group_for(realm, name) is slot)
 
     def _leader_changed(self, number: int) -> None:
+        if number in self.by_number:
+            self.by_number[number].is_current = False
         for callback in self.on_leader:
             callback(number)
 

@@ -1,7 +1,8 @@
 """Knows whether a process has all the last values that its node or cluster has acknowledged.
 
-A view has that confirmed. A request for last values only waits briefly while a node catches up after its start. A
-subscription never waits, because programs rely on its last values preceding its live events.
+A view has that confirmed. A request for last values only waits briefly while a node catches up after its start, and
+is marked ``stale`` if values may be missing. A subscription never waits, because programs rely on its last values
+preceding its live events.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class Completeness:
         self.is_catching_up: Callable[[], bool] = lambda: False
         self._hub = hub
         self._authorities: list[Authority] = []
+        self._stale_conditions: list[Callable[[], bool]] = []
         self._readers: deque[tuple[float, Callable[[], object]]] = deque()
         self._is_checking = False
 
@@ -55,7 +57,12 @@ class Completeness:
     def is_stale(self) -> bool:
         """Whether the process knows, without asking, that it may lack values."""
         reachability = self._hub.reachability
-        return self.is_catching_up() or (reachability is not None and reachability.is_cut_off())
+        is_cut_off = reachability is not None and reachability.is_cut_off()
+        return is_cut_off or any(condition() for condition in self._stale_conditions)
+
+    def mark_stale_while(self, condition: Callable[[], bool]) -> None:
+        """Add a function that returns True while the process may lack values."""
+        self._stale_conditions.append(condition)
 
     def delay_readers_while(self, is_catching_up: Callable[[], bool]) -> None:
         """Set the function that says whether the node is catching up, while the node is being assembled."""

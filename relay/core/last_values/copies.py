@@ -85,6 +85,7 @@ class TablePart:
         self._is_outdated = True
         self._is_copying = False
         self._pause: Deferred[None] | None = None
+        table.completeness.mark_stale_while(lambda: not self.is_complete)
 
     def invalidate(self) -> None:
         """Note that changes may have been missed, and fetch a new copy."""

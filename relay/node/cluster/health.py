@@ -89,7 +89,7 @@ class ClusterHealth:
         for slot in self._slots or ():
             if slot.number in without_majority:
                 slot.caught_up = False
-            elif slot.group.leader and not slot.caught_up and slot.number not in self._confirming:
+            elif slot.group.leader and not slot.is_current and slot.number not in self._confirming:
                 self._confirming.add(slot.number)
                 slot.catch_up(partial(self._confirmation_ended, slot.number))
 

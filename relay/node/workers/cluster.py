@@ -35,6 +35,7 @@ from relay.internode.remote_history import PIECE_BYTES
 from relay.util.coroutines import defer_outcome, error_as_result
 
 if TYPE_CHECKING:
+    from relay.core.last_values.completeness import Completeness
     from relay.node.cluster.service import ClusterNodeService
 
 Device = tuple[str, str, str]
@@ -51,6 +52,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
         leader: The cluster's leader.
         members: The cluster's permanent nodes.
         troubled: Whether any stored session may belong to a node that has been lost.
+        has_stale_values: Whether worker 0 may lack last values.
     """
 
     groups: tuple[int, ...] = ()
@@ -58,6 +60,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     leader: int = 0
     members: tuple[int, ...] = ()
     troubled: bool = False
+    has_stale_values: bool = False
 
 
 class ClusterServer:
@@ -68,8 +71,10 @@ class ClusterServer:
         member: ClusterNodeService,
         rpc: PeerRequests,
         fanout: HistoryFanout,
+        completeness: Completeness,
         call_soon: Callable[..., object],
     ) -> None:
+        self._completeness = completeness
         self._member = member
         self._rpc = rpc
         self._state = ClusterSnapshot()
@@ -107,7 +112,12 @@ class ClusterServer:
         if stores is not None:
             leaders = {shard.number: (shard.group.leader, shard.group.term) for shard in stores.slots}
             state = ClusterSnapshot(
-                stores.slots.group_numbers, leaders, state.leader, state.members, stores.sessions.troubled
+                stores.slots.group_numbers,
+                leaders,
+                state.leader,
+                state.members,
+                stores.sessions.troubled,
+                self._completeness.is_stale,
             )
         if state != self._state:
             self._state = state

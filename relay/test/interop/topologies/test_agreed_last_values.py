@@ -161,3 +161,12 @@ class StartTests(SynchronousTestCase):
         (first.folder / "recorder.py").write_text(RECORDER)
         first.start()
         asyncio.run(self.assert_received_once(first))
+        asyncio.run(self.assert_stale_until_majority_returns(first, second))
+
+    async def assert_stale_until_majority_returns(self, node, peer):
+        async with AsyncExitStack() as stack:
+            reads = [partial(client.last_values, "*.*") for client in await connect_to_each_worker(stack, node.tcp)]
+            self.assertEqual([(await read()).stale for read in reads], [True] * WORKERS)
+            await asyncio.to_thread(peer.start)
+            for read in reads:
+                await until_response(read, lambda values: not values.stale)

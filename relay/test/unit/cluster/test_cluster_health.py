@@ -67,6 +67,15 @@ class ClusterHealthTests(SynchronousTestCase):
         self.cluster.until(lambda: not self.problem_kinds(3))
         self.assertEqual(self.cluster.nodes[3].told["c"], [(1, b"1"), (2, b"2")])
 
+    def test_node_asks_its_leaders_again_after_a_short_partition(self):
+        slots = self.cluster.nodes[3].slots
+        self.set_links(self.cluster.groups.cut)
+        self.cluster.until(lambda: not any(slot.is_current for slot in slots))
+        self.assertEqual(self.problem_kinds(3), [])
+
+        self.set_links(self.cluster.groups.restore_link)
+        self.cluster.until(lambda: all(slot.is_current for slot in slots))
+
     def restart_without_leader(self, **options):
         """Restart node 3 so that no message reaches it."""
         self.cluster.kill(3)

@@ -97,6 +97,28 @@ class SlotTests(SynchronousTestCase):
         self.cluster = SlotCluster(self.mktemp())
         self.addCleanup(self.cluster.close)
 
+    def test_values_are_stale_from_a_partition_until_the_node_has_caught_up(self) -> None:
+        cluster = self.cluster
+        connected, isolated = Node(cluster, 1).load(), Node(cluster, 3).load()
+        completeness = isolated.table.completeness
+        cluster.until(lambda: not completeness.is_stale)
+
+        for other in (1, 2):
+            cluster.groups.cut(3, other)
+        cluster.until(lambda: not any(slot.group.leader for slot in isolated.slots))
+        self.assertTrue(completeness.is_stale)
+        cluster.until(lambda: all(slot.group.leader in (1, 2) for slot in connected.slots))
+        self.assertIsNone(connected.keep(value("c", b"missed")))
+
+        for other in (1, 2):
+            cluster.groups.restore_link(3, other)
+        cluster.until(lambda: all(slot.group.leader for slot in isolated.slots))
+        self.assertTrue(completeness.is_stale)
+        for slot in isolated.slots:
+            slot.catch_up(lambda error: None)  # On a real node, ``ClusterHealth`` does this.
+        cluster.until(lambda: not completeness.is_stale)
+        self.assertEqual(isolated.bodies, {"c": b"missed"})
+
     def test_last_values_reach_every_node(self) -> None:
         cluster = self.cluster
         nodes = {node: Node(cluster, node).begin() for node in (1, 2, 3)}

@@ -518,6 +518,12 @@ class StartTests(TableCase):
         self.ann.send(kinds.LAST_VALUES, "*")
         self.assertEqual(self.bodies(), [b"old"])
 
+    def test_values_are_stale_until_the_copy_has_arrived(self):
+        self.is_behind = False
+        self.assertTrue(self.table.completeness.is_stale)
+        self.reads.pop().callback([])
+        self.assertFalse(self.table.completeness.is_stale)
+
     def test_last_values_precede_live_events(self):
         self.ann.send(kinds.SUBSCRIBE, "*", {"retained": True})
         self.publish("b", b"live")
@@ -530,7 +536,7 @@ class LaggingGroup:
 
     def __init__(self):
         self.group = SimpleNamespace(leader=0)
-        self.caught_up = False
+        self.caught_up = self.is_current = False
         self.store = SimpleNamespace(damage="", last_values=SimpleNamespace(read=lambda done: done([])))
 
     def watch_last_values(self, values, restored):
