@@ -28,17 +28,11 @@ PAGES = {
 """The page for each group that has its own part of the manual. All other groups are a part of "production"."""
 README_ROWS = {
     "say-crossbar": "A chat message over WAMP, which a Python handler checks and publishes | Crossbar.io",
-    "say-fastapi": "The same, where the other server checks no permissions or quotas | FastAPI",
-    "call-fastapi": "A call to a Python handler that validates with msgspec | FastAPI with pydantic",
-    "call-pydantic-fastapi": "The same with pydantic and asyncio on both sides | FastAPI",
+    "call-pydantic-fastapi": "A call to a Python handler that uses pydantic and asyncio | FastAPI",
     "jobs-celery": "Jobs that are each flushed to disk, counting the producer and the worker | Celery on Redis",
-    "jobs-dramatiq": "The same | Dramatiq on Redis",
     "pairs": "Messages from one client to another, 50 at a time | nats-server",
     "web-single": "A back end publishes to users over HTTP, with history in memory | Centrifugo",
     "mqtt-persistent-qos1": "MQTT with QoS 1 to persistent sessions, which only relay flushes to disk | Mosquitto",
-    "durable-3-16-one-group": (
-        "Messages that a cluster of three with one Raft group flushes to disk, 16 at a time | NATS JetStream"
-    ),
 }
 """The first two cells of each row in the README's table."""
 
