@@ -207,6 +207,7 @@ class RaftKeyGroups:
             except RelayError as error:
                 self._creation_error = f"the key groups cannot be created: {error}"
             await deferLater(self._keys.clock, POLL_S if self._creation_error else RETRY_S)
+        self._creation_error = ""  # Another node may have created them, or this one may have been catching up.
 
     # --- running groups -------------------------------------------------------------------------------------------
 

@@ -125,6 +125,15 @@ class RaftKeyGroupTests(SynchronousTestCase):
         (problem,) = self.cluster.until(lambda: list(self.nodes[1].problems()))
         self.assertIn("raise cluster.groups_max", problem.message)
 
+    def test_problem_ends_when_another_node_creates_the_group(self):
+        self.start([ORDERS], [], [], groups_max=4)
+        self.cluster.until(lambda: list(self.nodes[1].problems()))
+        self.settings = Cluster(peers=PEERS)
+        self.restart(2, [ORDERS])
+        self.client(1)
+        self.cluster.run(10)
+        self.assertEqual(list(self.nodes[1].problems()), [])
+
     def test_new_voter_gets_the_group(self):
         self.start(*[[ORDERS]] * 4)
         self.put(1, "key")
