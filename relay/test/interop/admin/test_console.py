@@ -331,7 +331,8 @@ class ConsoleTests(ConsoleCase):
         tab.one(".retained .bad").send_keys(Keys.ENTER)
         tab.one("dialog .main").click()
         self.wait_for(".sheet tbody a", "lamp.hall")
-        self.assertEqual((tab.texts(".retained .value"), tab.complaints()), ([], []))
+        tab.wait(lambda: not tab.texts(".retained .value"))  # The panel has its own request.
+        self.assertEqual(tab.complaints(), [])
 
     def test_operator_tasks_work_on_every_page(self):
         """Requeues a dead letter, traces a message, creates a token, and opens every page without errors."""
