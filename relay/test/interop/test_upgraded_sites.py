@@ -55,6 +55,7 @@ class UpgradeChecks:
     def setUp(self):
         require("history")
         self.folder = scratch_directory()
+        self.old_python = previous_python(RELEASES[-1])  # The first call takes long, so it precedes the clock's start.
         self.ahead_s = make_format.BEGINNING - time.time()
 
     def test_after_a_graceful_stop(self):
@@ -77,9 +78,12 @@ class UpgradeChecks:
         for node in self.nodes:
             SteppedClock(node.folder).set(self.ahead_s)
             (node.folder / "stored_game.py").write_text(make_format.GAME)
-        self.start_all(previous_python(RELEASES[-1]))
+        self.start_all(self.old_python)
         metrics = make_format.families(self.nodes[0])
         self.written = self.write_and_end(ending) | {"config": config, "metrics": metrics}
+        # A logout that arrives later than the leeway allows also revokes the tokens that were issued in between.
+        [issuer] = config["auth"]["jwt"]
+        self.after_logout = max(self.after_logout, time.time() + self.ahead_s - issuer["leeway_s"])
 
         self.webhook_frames = self.read_webhook_frames()
         webhooks = self.configuration()["webhooks"]

@@ -81,6 +81,7 @@ class StoredDataCase(SynchronousTestCase):
     keys_have_digests = True
     """Whether idempotency keys were stored with a digest of their message."""
     after_revocations = BEGINNING + 170
+    after_logout = LOGOUT_TIME + 0.25
     """A Unix time after all revocations, at which a token that is valid now can have been issued."""
 
     def configuration(self) -> Written:
@@ -312,7 +313,7 @@ class StoredDataCase(SynchronousTestCase):
         url = self.nodes[-1].tcp
         for user, before, after in (
             ("banned", BEGINNING - 600, self.after_revocations),
-            ("left", LOGOUT_TIME - 0.25, LOGOUT_TIME + 0.25),
+            ("left", LOGOUT_TIME - 0.25, self.after_logout),
         ):
             with self.assertRaises(Unauthenticated):
                 await aio.connect(url, token=token("old", user, before))
