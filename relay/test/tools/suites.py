@@ -204,6 +204,19 @@ WEEKLY_PARTS = frozenset(
         "test_production_hosts.HostTests.test_deleted_package_may_not_hide_a_new_module",
         "test_redis_rejoin.RejoinTests.test_cluster_and_workers",
         "test_secret_change.SecretChangeTests",
+        # Rare ways in which an upgrade from 1.x goes wrong, or in which a node of 1.x is found:
+        "test_incompatible_neighbours.MessageTests.test_kafka",
+        "test_incompatible_neighbours.MessageTests.test_rabbitmq",
+        "test_incompatible_neighbours.SearchTests",
+        "test_incompatible_nodes.ClusterTests.test_founder_finds_an_old_node_in_the_registry",
+        "test_incompatible_nodes.ClusterTests.test_old_node_with_another_secret_does_not_block_a_start",
+        "test_incompatible_nodes.MeshTests.test_old_node_is_found_by_multicast",
+        "test_incompatible_nodes.MeshTests.test_old_node_with_another_secret_raises_no_problem",
+        "test_production_hosts.LastReleaseTests.test_its_script_goes_back_to_files_that_open_the_converted_data",
+        "test_production_hosts.LastReleaseTests.test_new_script_does_not_go_back_to_its_files",
+        "test_production_hosts.LastReleaseTests.test_script_of_the_user_cannot_upgrade_one_host_of_a_cluster",
+        "test_upgraded_sites.RedisTests.test_after_a_kill",
+        "test_upgraded_sites.WorkersTests.test_after_a_kill",
         # The same with the newest releases of libraries, instead of the pinned ones:
         "test_live_queries.GuideTests.test_recipes_with_the_newest_libraries",
         # Further uses of the installed wheel:
