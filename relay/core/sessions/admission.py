@@ -5,7 +5,8 @@ It also handles requests that carry a new token, and disconnects all clients whe
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -34,6 +35,7 @@ from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire import kinds
 from relay.wire.handshake import BindOptions, RefreshOptions, SubscribeOptions, read, write
 from relay.wire.message import Message
+from relay.wire.pinned_errors import is_logout
 
 if TYPE_CHECKING:
     from relay.config import Listener
@@ -247,17 +249,41 @@ class ConnectionAdmission:
             raise errors.Unavailable("the session has no connection")
 
         hello = TokenCheck(realm=session.realm.name, token=token, device=session.device)
-        result = verify(self.identify, hello, session.peer, TOKEN_PURPOSES[message.kind])
-        if isinstance(result, Verdict):
-            self._apply_token(session, message, result)
-            return
+        purpose = TOKEN_PURPOSES[message.kind]
+        with self._postponed_during_logout(session, purpose):
+            result = verify(self.identify, hello, session.peer, purpose)
+            if isinstance(result, Verdict):
+                self._apply_token(session, message, result)
+                return
 
         async def wait() -> None:
-            verdict = await result
-            if not session.ended:
-                self._apply_token(session, message, verdict)
+            with self._postponed_during_logout(session, purpose):
+                verdict = await result
+                if not session.ended:
+                    self._apply_token(session, message, verdict)
 
         self.router.suspend_until_handled(session, message, start_coroutine(wait()))
+
+    @contextmanager
+    def _postponed_during_logout(self, session: Session, purpose: Purpose) -> Iterator[None]:
+        """Make the refusal of a subscription token temporary if a logout is about to close the session too.
+
+        A logout refuses tokens at once, but closes sessions only after it has been stored. Clients replace such a token
+        in their next session, and would take a refusal in this one as final.
+        """
+        try:
+            yield
+        except errors.Unauthenticated as error:
+            if purpose is Purpose.SUBSCRIPTION and is_logout(error) and self._is_logged_out(session):
+                raise errors.Unavailable("a logout is ending this session; subscribe again in the next one") from None
+            raise
+
+    def _is_logged_out(self, session: Session) -> bool:
+        try:
+            self.sessions.rights.revalidate(session.identity)
+        except errors.Unauthenticated as error:
+            return is_logout(error)
+        return False
 
     def _apply_token(self, session: Session, message: Message, verdict: Verdict) -> None:
         identity = verdict.identity_for(TOKEN_PURPOSES[message.kind])
