@@ -4,6 +4,7 @@
 - A role's rules allow a pattern only if they allow every topic that it matches.
 - A role that has rules in one realm is refused in a realm for which it has no entry.
 - A client cannot join a component's procedure, whether or not the component has standbys on other nodes.
+- A client cannot take over a component's procedure, not even one that the component shares.
 - A subscription token opens one channel, whose spelling its issuer decides.
 - A signed request to an HTTP bridge is accepted once, on whichever node.
 - A view's cursor does not show how often a denied channel has changed.
@@ -30,12 +31,14 @@ from relay.test.support.access.comparison import Disagreement
 from relay.test.support.access.jobs import SECRET, JobNodes
 from relay.test.support.access.strategies import choice, numbers
 from relay.test.support.polling import TIMEOUT_S, wait_until
+from relay.test.support.samples import wamp_codes as wamp
 
 QUESTIONS = (
     "procedure by an address",
     "pattern under rules",
     "role in a realm",
     "joining a component",
+    "replacing a provider by force",
     "spelling",
     "signed request",
     "field of a result",
@@ -99,6 +102,12 @@ class Receiver(RelayClient):
         """Return the part of a new cursor that follows the view's own key."""
         reply = self._request("last_values", pattern, {"view": 1, "open": True, "immediate": True})
         return reply["body"]["cursor"].partition(".")[2]
+
+
+class Usurper(WampClient):
+    def take_over(self, procedure):
+        """Return whether the client replaces the providers of ``procedure``."""
+        return self._request(wamp.REGISTER, {"force_reregister": True}, procedure)[0] == wamp.REGISTERED
 
 
 def sign(user, issuer="relay", **claims):
@@ -166,6 +175,18 @@ class DetourMachine(RuleBasedStateMachine):
         wait_until(lambda: client.call("component.own")["kind"] == "reply", "the component")
         is_invited = (name, policy) == ("shared", "first")
         self.compare("joining a component", is_invited, client.join(f"component.{name}", policy), (name, policy))
+
+    @rule(name=choice("own", "shared", "client's"), node=numbers)
+    def take_over_by_force(self, name, node):
+        client = self.connect(node, permissions={"call": ["**"]})
+        wait_until(lambda: client.call("component.own")["kind"] == "reply", "the component")
+        procedure = f"component.{name}"
+        is_of_client = name == "client's"
+        if is_of_client:
+            procedure = client.name
+            assert self.connect(node + 1, Usurper, permissions={"register": ["**"]}).take_over(procedure)
+        is_taken = self.connect(node, Usurper, permissions={"register": ["**"]}).take_over(procedure)
+        self.compare("replacing a provider by force", is_of_client, is_taken, name)
 
     @rule(issuer=choice(*KEYS), claim=choice(*CHANNELS_BY_CLAIM), node=numbers)
     def try_each_spelling(self, issuer, claim, node):

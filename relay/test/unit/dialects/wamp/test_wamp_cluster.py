@@ -101,6 +101,37 @@ class TakeoverTests(ClusterCase):
         self.assertEqual(self.register(new, force_reregister=True), "wamp.error.not_authorized")
         self.assertEqual(old.receive(), [])
 
+    def start_component(self, node, **options):
+        component = self.wamp_client(node)
+        self.make_in_process(component)
+        self.assertEqual(self.register(component, **options), REGISTERED)
+        return component
+
+    def make_in_process(self, client):
+        sessions = client.node.core.hub.sessions.values()
+        [session] = [session for session in sessions if wamp_id_of(session.id) == client.session]
+        session.is_in_process = True
+
+    def assert_component_stays(self, component_node, callee_node):
+        component = self.start_component(component_node, invoke="first")
+        callee = self.wamp_client(callee_node)
+        self.assertEqual(self.register(callee, invoke="first"), REGISTERED)
+
+        refusal = self.register(self.wamp_client(1), invoke="first", force_reregister=True)
+        self.assertEqual(refusal, "wamp.error.procedure_already_exists")
+        self.assertEqual((component.receive(), callee.receive()), ([], []))
+
+    def test_component_on_this_node_stays_with_the_other_callees(self):
+        self.assert_component_stays(component_node=1, callee_node=2)
+
+    def test_component_on_another_node_stays_with_the_other_callees(self):
+        self.assert_component_stays(component_node=2, callee_node=3)
+
+    def test_component_replaces_a_component(self):
+        old = self.start_component(2)
+        self.start_component(1, force_reregister=True)
+        self.assertEqual([message[0] for message in old.receive()], [UNREGISTERED])
+
     def test_callee_on_a_starting_node_stays(self):
         self.start_callee(4)
         new = self.wamp_client(1)
