@@ -45,6 +45,7 @@ class LookupCall:
         self._tried_mask = 0
         self._can_retry = True
         self._send_part: Callable[..., None] | None = None
+        self._kept_parts: list[Message] | None = []  # for the next process, until one has accepted the call
         self._refusal: Message | None = None
 
     def start(self) -> None:
@@ -55,11 +56,14 @@ class LookupCall:
         """Send the call's next part, or cancel the call if ``part`` is None."""
 
         def send() -> None:
+            if part is not None and self._kept_parts is not None:
+                self._kept_parts.append(part)  # ``OutboundRemoteCall`` limits them, and keeps them for as long.
             if self._send_part is not None:
                 with self._batcher.sending_now():
                     self._send_part(part)
 
-        self._can_retry = False
+        if part is None:
+            self._can_retry = False
         # The call itself may still be waiting for its lookup, and must not be overtaken.
         self._rounds.when_finished(send)
 
@@ -86,6 +90,8 @@ class LookupCall:
         try:
             with self._batcher.sending_now():
                 self._send_part = self._send(first_bit, self._seeks_connected, self._reply_received)
+                for part in self._kept_parts or ():
+                    self._send_part(part)
         except errors.RelayError as error:
             self._on_reply(error_message(error, 0))
 
@@ -97,4 +103,5 @@ class LookupCall:
             self.start()
         else:
             self._can_retry = False
+            self._kept_parts = None
             self._on_reply(reply)

@@ -13,7 +13,6 @@ from relay import errors
 from relay.core.internode.lookups import Listings, anonymous_user
 from relay.core.internode.outbound import EMPTY_TALLY
 from relay.core.internode.peers import ANY_HOST, Hosts, OnPresence, OnRouted
-from relay.core.rpc.remote_calls import can_seek_connected
 from relay.interfaces import ILocalNode
 from relay.interfaces.links import OnReply
 from relay.internode.codec import EVENT, TARGETED, encode, message_record
@@ -237,7 +236,7 @@ class LookupRemoteNodes(RemoteNodes):
             return send_call(host, realm, host_target, message, sender, on_host_reply, on_routed)
 
         key = _key_of_target(realm, target)
-        seeks_connected = can_seek_connected(target, message) and not target.connected_only
+        seeks_connected = target.what == internode.USER and not target.connected_only
         call = LookupCall(key, self._rounds, self._hosts, self._batcher, send, on_reply, seeks_connected)
         call.start()
         return call.send_part

@@ -10,6 +10,9 @@ from relay.core.internode.peers import Hosts
 from relay.core.observers import ObservedRemoteNodes
 from relay.errors import NoReceiver
 from relay.test.support.fixtures.core import FakeClient
+from relay.test.support.fixtures.wamp import AUTHENTICATE, HELLO, REGISTER, WampClient, WampNode
+from relay.test.support.samples.wamp_codes import INVOCATION, YIELD
+from relay.test.support.samples.wamp_options import PARTS
 from relay.wire import kinds
 from relay.wire.internode import ALL, CHOSEN, MEMBERS, SESSION, USER, DeliveryTally, PresenceQuery, Target
 from relay.wire.message import Message
@@ -224,6 +227,56 @@ class PeersContract:
         ann = await self.connect(1, "ann")
         [answer] = await self.request(ann, kinds.PULL, "name", user="eve", device="other")
         self.assertEqual(answer.get(kinds.ERROR_CODE), NoReceiver.code)
+
+    # --- streamed calls to a user -----------------------------------------------------------------------------------
+
+    async def callee_of_eve(self, node):
+        """Return a client of Eve that takes streamed calls, as only WAMP clients do."""
+        callee = WampClient(WampNode(self.cluster.cores[node]))
+        callee.send(HELLO, "default", {"roles": PARTS, "authid": "eve", "authmethods": ["ticket"]})
+        callee.send(AUTHENTICATE, "password", {})
+        await self.settle()
+        callee.send(REGISTER, 1, {"invoke": "first"}, "upload")
+        await self.settle()
+        callee.receive()
+        return callee
+
+    async def stream_to_eve(self, *disconnected):
+        """Disconnect clients, and send all parts of a call from node 1 before any other node hears of it."""
+        for client in disconnected:
+            client.disconnect()
+        ann = await self.connect(1, "ann")
+        seq = ann.send(kinds.PULL, "upload", [1], flags=kinds.MORE, user="eve")
+        ann.send(kinds.PULL, "upload", [2], flags=kinds.MORE, seq=seq)
+        ann.send(kinds.PULL, "upload", [3], seq=seq)
+        await self.settle()
+        return ann
+
+    async def assert_connected_session_gets_the_parts(self, disconnected_on, connected_on):
+        callee = await self.callee_of_eve(connected_on)
+        ann = await self.stream_to_eve(*await self.sessions_of_eve(*disconnected_on))
+        self.assertEqual(ann.receive(), [])
+        invocations = callee.receive()
+        self.assertEqual([(part[0], part[4]) for part in invocations], [(INVOCATION, [[n]]) for n in (1, 2, 3)])
+        self.assertEqual(ann.connection.session.pending_call_bytes, len(b"[1]"))
+
+        callee.send(YIELD, invocations[0][1], {}, ["stored"])
+        await self.settle()
+        self.assertEqual([answer.kind for answer in ann.receive()], [kinds.REPLY])
+
+    async def test_streamed_call_passes_over_a_disconnected_session_in_the_callers_process(self):
+        await self.assert_connected_session_gets_the_parts(disconnected_on=[1], connected_on=3)
+
+    async def test_streamed_call_passes_over_a_disconnected_session_on_the_first_peer(self):
+        await self.assert_connected_session_gets_the_parts(disconnected_on=[2], connected_on=3)
+
+    async def test_streamed_call_passes_over_disconnected_sessions_in_the_first_and_last_process(self):
+        await self.assert_connected_session_gets_the_parts(disconnected_on=[1, 3], connected_on=2)
+
+    async def test_streamed_call_fails_if_no_session_is_connected(self):
+        ann = await self.stream_to_eve(*await self.sessions_of_eve(1, 2, 3))
+        self.assertEqual([answer.get(kinds.ERROR_CODE) for answer in ann.receive()], [NoReceiver.code])
+        self.assertEqual(ann.connection.session.pending_call_bytes, 0)
 
     # --- messages without counts ------------------------------------------------------------------------------------
 

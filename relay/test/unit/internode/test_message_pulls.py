@@ -6,6 +6,8 @@ from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
 
+from msgspec.structs import replace
+
 from relay import app, errors
 from relay.config import Handlers
 from relay.config.auth import Permit
@@ -17,6 +19,7 @@ from relay.test.support.samples.wamp_codes import (
     CALL,
     CANCEL,
     ERROR,
+    GOODBYE,
     INTERRUPT,
     INVOCATION,
     REGISTER,
@@ -229,6 +232,44 @@ class PartsTests(CallTestCase):
         self.caller.send(CANCEL, 8, {})
         self.assertEqual([message[0] for message in self.received_by(self.callee)], [INVOCATION, INVOCATION, INTERRUPT])
         self.assert_no_pending_calls()
+
+    def test_parts_follow_a_call_that_is_redirected(self) -> None:
+        for node in (1, 3):
+            with self.subTest(node=node):
+                gone, successor = (WampNode(self.all.cores[each]).client(PARTS) for each in (2, node))
+                for callee in (gone, successor):
+                    callee.send(REGISTER, 1, {"invoke": "first"}, f"q{node}")
+                    self.all.settle(0.1)
+                    callee.receive()
+                gone.send(GOODBYE, {}, "wamp.close.normal")
+
+                for number in (1, 2, 3):
+                    self.caller.send(CALL, node, {"progress": number < 3}, f"q{node}", [number])
+                invocations = self.received_by(successor)
+                self.assertEqual([message[4] for message in invocations], [[1], [2], [3]])
+                successor.send(YIELD, invocations[0][1], {})
+                self.assertEqual(self.received_by(self.caller), [[RESULT, node, {}]])
+
+    def send_large_parts(self, is_accepted: bool) -> list[list[Any]]:
+        """Send more than ``limits.pending_bytes_max`` in one call, and return what the caller receives."""
+        hub = self.all.cores[1].hub
+        hub.reconfigure(replace(hub.config, limits=replace(hub.config.limits, pending_bytes_max=4000)))
+        self.caller.send(CALL, 7, {"progress": True}, "p")
+        if is_accepted:
+            self.all.settle()
+        for _ in range(5):
+            self.caller.send(CALL, 7, {"progress": True}, "p", ["x" * 1000])
+        return self.received_by(self.caller)
+
+    def test_parts_are_limited_until_the_call_is_accepted(self) -> None:
+        (error,) = self.send_large_parts(is_accepted=False)
+        self.assertIn("limits.pending_bytes_max", str(error))
+        self.assertEqual(self.callee.receive()[-1][0], INTERRUPT)
+        self.assertEqual({session.pending_call_bytes for session in self.all.cores[1].hub.sessions.values()}, {0})
+
+    def test_parts_of_an_accepted_call_are_not_limited(self) -> None:
+        self.assertEqual(self.send_large_parts(is_accepted=True), [])
+        self.assertEqual(len(self.callee.receive()), 6)
 
     def callee_of_one_call(self, node: int) -> WampClient:
         callee = WampNode(self.all.cores[node]).client()
