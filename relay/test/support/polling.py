@@ -19,6 +19,9 @@ from relay.errors import Unavailable
 
 TIMEOUT_S: Final = 60.0
 INTERVAL_S: Final = 0.01
+PAUSE_SHARE: Final = 0.03
+"""The pause between two attempts grows to this share of the time spent waiting, so that long waits use little CPU."""
+GROWN_PAUSE_S_MAX: Final = 0.1
 
 T = TypeVar("T")
 Condition = Callable[[], Any]
@@ -33,11 +36,11 @@ def wait_until(
     condition: Condition, what: Description = "", *, timeout_s: float = TIMEOUT_S, interval_s: float = INTERVAL_S
 ) -> Any:
     """Block until ``condition()`` is true."""
-    for _ in _attempts(what, timeout_s):
+    for pause_s in _attempts(what, timeout_s, interval_s):
         result = condition()
         if result:
             break
-        time.sleep(interval_s)
+        time.sleep(pause_s)
     return result
 
 
@@ -50,13 +53,13 @@ async def until(
     sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
 ) -> Any:
     """Wait until ``condition()`` is true, under asyncio or the event loop that ``sleep`` belongs to."""
-    for _ in _attempts(what, timeout_s):
+    for pause_s in _attempts(what, timeout_s, interval_s):
         result = condition()
         if inspect.isawaitable(result):
             result = await result
         if result:
             break
-        await sleep(interval_s)
+        await sleep(pause_s)
     return result
 
 
@@ -100,11 +103,12 @@ async def when_available(request: Callable[[], Awaitable[T]], *, may_repeat: boo
         await asyncio.sleep(INTERVAL_S)
 
 
-def _attempts(what: Description, timeout_s: float) -> Iterator[None]:
-    """Yield once per attempt, and raise ``WaitTimeout`` when the time is up."""
-    deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline:
-        yield
-    yield  # The condition may have become true during the last sleep.
+def _attempts(what: Description, timeout_s: float, interval_s: float) -> Iterator[float]:
+    """Yield for each attempt how long to pause after it, and raise ``WaitTimeout`` when the time is up."""
+    started = time.monotonic()
+    while (waited_s := time.monotonic() - started) < timeout_s:
+        grown_pause_s = min(waited_s * PAUSE_SHARE, GROWN_PAUSE_S_MAX)
+        yield max(interval_s, grown_pause_s)
+    yield 0  # The condition may have become true during the last sleep.
     description = what() if callable(what) else what
     raise WaitTimeout(f"timed out after {timeout_s:g} s waiting for {description or 'a condition'}")
