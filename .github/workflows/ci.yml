@@ -58,8 +58,12 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     strategy:
+      fail-fast: false
       matrix:
         include:
-          - {python: "3.14", arguments: --weekly}
+          - {python: "3.14", arguments: --weekly --shard 1/4}
+          - {python: "3.14", arguments: --weekly --shard 2/4}
+          - {python: "3.14", arguments: --weekly --shard 3/4}
+          - {python: "3.14", arguments: --weekly --shard 4/4}
     container: *container
     steps: *steps
