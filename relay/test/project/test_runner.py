@@ -92,7 +92,7 @@ class ScheduleTests(SynchronousTestCase):
             self.assertTrue(len(batch) == 1 or sum(map(seconds.get, batch)) < schedule.BATCH_S_MAX + 0.001)
 
     def test_batches_shrink_towards_the_end(self):
-        sizes = [len(batch) for batch in schedule.make_batches({str(number): 1.0 for number in range(1000)}, 3)]
+        sizes = [len(batch) for batch in schedule.make_batches({str(number): 1.0 for number in range(3000)}, 3)]
         self.assertEqual(sizes[0], schedule.BATCH_S_MAX)
         self.assertLessEqual(max(sizes[-3:]), schedule.BATCH_S_MIN)
 
@@ -165,7 +165,7 @@ class WeeklyPartTests(SynchronousTestCase):
             self.assertEqual({"--without-weekly-parts" in job.command for job in plan(argument)}, {expected}, argument)
 
     def test_part_is_neither_run_nor_skipped(self):
-        part = min(suites.WEEKLY_PARTS)
+        part = "test_ageing.SampleTests"
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
         job = parallel.batch_job([qualified(part)], directory / "job", ["--without-weekly-parts"])
         job.start(mock.Mock(environment={}))

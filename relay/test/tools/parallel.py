@@ -62,6 +62,7 @@ COMPILE = "compile"
 SOURCE_SCANS = (
     "test_architecture",
     "test_dialing_rules",
+    "test_library_internals",
     "test_portability",
     "test_terminal_rules",
     "test_thread_rules",

@@ -19,7 +19,7 @@ IMPORT_S = 0.1
 UNKNOWN_UNIT_S = 1.0
 UNKNOWN_S = 20.0
 BATCH_S_MIN = 15.0
-BATCH_S_MAX = 100.0
+BATCH_S_MAX = 300.0
 
 
 def load_durations(path=DURATIONS):
