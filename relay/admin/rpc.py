@@ -9,6 +9,7 @@ identity anyway. A session that was opened with an API key is limited to that ke
 from __future__ import annotations
 
 from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
@@ -17,6 +18,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.monitoring.trace_access import masked, needs_to_read
 from relay.admin.schema.base import Operation, Reply, Request, SessionNeed
 from relay.admin.schema.catalog import OPERATIONS, PREFIX
+from relay.admin.schema.messages import request_decoder
 from relay.admin.schema.traces import TraceShown
 from relay.app import Application, Context
 from relay.core.authorization import require
@@ -40,10 +42,14 @@ def add_procedures(application: Application, dispatcher: AdminDispatcher, keys: 
     ``Hub.system_procedure_guards`` must contain an access check for ``PREFIX``.
     """
     for operation in OPERATIONS.values():
-        if operation.is_streaming:
-            application.add_own(f"{PREFIX}.{operation.name}", _make_streaming_procedure(dispatcher, operation, keys))
-        else:
-            application.add_own(f"{PREFIX}.{operation.name}", _make_procedure(dispatcher, operation, keys))
+        make_procedure = _make_streaming_procedure if operation.is_streaming else _make_procedure
+        procedure = make_procedure(dispatcher, operation, keys)
+        application.add_own(f"{PREFIX}.{operation.name}", procedure, partial(_decode_json, operation.request))
+
+
+def _decode_json(request_type: type[Request], body: bytes) -> Request:
+    request: Request = request_decoder(request_type).decode(body)
+    return request
 
 
 def _make_procedure(

@@ -128,17 +128,17 @@ class Application:
         for spec in routes_of(instance, prefix, own):
             self._add_route(spec)
 
-    def add_own(self, name: str, function: Callable[..., Any]) -> None:
-        """Register ``function`` as the built-in procedure ``name``.
+    def add_own(self, name: str, function: Callable[..., Any], decode_json: Callable[[bytes], Any]) -> None:
+        """Register ``function`` as the built-in procedure ``name``, whose JSON argument ``decode_json`` reads.
 
         It needs an access check in ``Hub.system_procedure_guards``.
         """
         qualified_name = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
         spec = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)
-        self._add_route(spec, built_in=True)
+        self._add_route(spec, built_in=True).arguments.use_json_decoder(decode_json)
 
-    def _add_route(self, spec: RouteSpec, built_in: bool = False, plugin: Any = None) -> None:
+    def _add_route(self, spec: RouteSpec, built_in: bool = False, plugin: Any = None) -> Method:
         method = Method(spec, built_in)
         if spec.refuses_unknown_arguments:
             method.arguments.refuse_unknown_keys(method.label)
@@ -170,6 +170,7 @@ class Application:
                 if existing is not None:
                     raise ConfigError(f"two handlers for {name or 'unknown names'}: {existing.where} and {spec.where}")
                 setattr(route, kind, method)
+        return method
 
     def _create_limit(self, method: Method) -> RunningLimit:
         """Return the limit of a built-in procedure. Each has its own, so that none can be filled through another."""

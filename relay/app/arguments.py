@@ -168,6 +168,10 @@ class ArgumentDecoder:
             self._decode_json = partial(_validate_fields, self._decode_json, Validator.decode_json, validators)
             self._decode_msgpack = partial(_validate_fields, self._decode_msgpack, Validator.decode_msgpack, validators)
 
+    def use_json_decoder(self, decode: Callable[[bytes], Any]) -> None:
+        """Read JSON bodies with ``decode``, which must return the handler's type."""
+        self._decode_json = decode
+
     def refuse_unknown_keys(self, procedure: str) -> None:
         """Refuse the keys that name no parameter. This is only for handlers without pydantic types."""
         if self._has_several_parameters:

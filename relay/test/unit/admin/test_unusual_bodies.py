@@ -7,9 +7,15 @@ from base64 import b64decode
 
 from relay.admin.handlers._retained import RetainedOperations
 from relay.admin.handlers.bodies import describe_body
+from relay.admin.key_sessions import ApiKeySessions
+from relay.admin.rpc import add_procedures
+from relay.admin.schema.catalog import PREFIX
+from relay.app import Application
 from relay.cli.admin_run import format_table
+from relay.config import Handlers
 from relay.config.api import Api
 from relay.test.campaigns.fuzz_targets import subscribe_bystanders
+from relay.test.support.fakes_app import FakeNode
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
 from relay.wire.bodies import DEPTH_MAX
@@ -47,6 +53,31 @@ class UnusualBodyTests(ApiCase):
         self.json("broadcast", b'{"channels":["kept.a"],"body":%s}' % body)
         self.json("batch", b'{"steps":[{"publish":%s}]}' % publication)
         self.assertEqual(self.ask("channel.history", b'{"channel":"kept.a"}').body.count(body), 5)
+
+    def test_procedure_keeps_the_digits_of_its_body(self):
+        application = Application(FakeNode(), Handlers(), self.core.clock, self.core.hub.metrics)
+        add_procedures(application, self.dispatcher, ApiKeySessions(Api()))
+        self.core.hub.local_providers.update(application.providers())
+        self.core.hub.system_procedure_guards[PREFIX] = lambda session, name: None
+        ann = self.core.connect("ann")
+        ann.send(kinds.SUBSCRIBE, "sums")
+        body = b"[12345678901234567.89,1e999]"
+        publication = b'{"channel":"sums","body":%s}' % body
+        ann.send(kinds.PULL, "$admin.publish", publication, codec=kinds.JSON)
+        ann.send(kinds.PULL, "$admin.batch", b'{"steps":[{"publish":%s}]}' % publication, codec=kinds.JSON)
+        self.assertEqual([message.body for message in ann.receive(kinds.EVENT)], [body] * 2)
+
+    def test_number_beyond_a_float_is_published_unchanged(self):
+        ann = self.core.connect("ann")
+        ann.send(kinds.SUBSCRIBE, "sums")
+        self.json("publish", b'{"channel":"sums","body":1e999}')
+        self.json("publish", b'{"channel":"sums","body":1e999}')  # This one takes the shortcut.
+        self.json("publish", b'{"channel":"sums","body":1e999,"ttl_ms":6e4}')
+        self.json("publish/sums", b"1e999")
+        self.assertEqual([message.body for message in ann.receive(kinds.EVENT)], [b"1e999"] * 4)
+
+    def test_number_beyond_a_float_is_refused_in_other_fields(self):
+        self.problem(422, "publish", b'{"channel":"sums","body":1,"ttl_ms":1e999}')
 
     def test_last_value_that_decoding_would_change_is_shown_as_bytes(self):
         RetainedOperations(self.dispatcher, self.core.hub, self.core.router, self.requester)
