@@ -67,6 +67,7 @@ class PeerReachability:
         on_gap: Is called when this process may have missed publications, with whether any of them may have bypassed
             the history of its channel.
         is_mesh: Whether there is no such server or majority, so that both sides of a partition go on as usual.
+        may_be_cut_off: Returns whether this process has lost them too recently to tell that from an election.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class PeerReachability:
         is_cut_off: Callable[[], bool],
         on_gap: Callable[[bool], object],
         is_mesh: bool = False,
+        may_be_cut_off: Callable[[], bool] = lambda: False,
     ) -> None:
         self._peers = exchange.peers
         self._remote_nodes = exchange.remote_nodes
@@ -84,6 +86,7 @@ class PeerReachability:
         self._clock = clock
         self._wall = wall
         self.is_cut_off = is_cut_off
+        self._may_be_cut_off = may_be_cut_off
         self._on_gap = on_gap
         self._is_mesh = is_mesh
 
@@ -123,7 +126,7 @@ class PeerReachability:
             lost.is_gap |= is_cut_off
             if is_cut_off or (self._remote_nodes.is_partitioned() and node in self._peers.by_node):
                 lost.forget_at = now + self._peers.options.forget_s
-            elif now >= lost.forget_at:
+            elif now >= lost.forget_at and not self._may_be_cut_off():
                 del self._lost[node]
                 self._uncounted_senders.discard(node)
                 if lost.is_gap or self._is_mesh:

@@ -38,6 +38,7 @@ class NodeConnector:
         name_table: If given, users and channels are looked up there instead of being announced to all nodes.
         is_cut_off: Returns whether this node has lost the server or the majority through which it knows the others.
         is_mesh: Whether there is no such server or majority.
+        may_be_cut_off: Returns whether this node has lost them too recently to tell that from an election.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class NodeConnector:
         name_table: SharedNameTable | None = None,
         is_cut_off: Callable[[], bool] = lambda: False,
         is_mesh: bool = False,
+        may_be_cut_off: Callable[[], bool] = lambda: False,
     ) -> None:
         core = node[CoreService]
         hub = core.hub
@@ -87,7 +89,7 @@ class NodeConnector:
         self._session_counts = RemoteSessionCounts(hub, self._requests, self.exchange.announcer.hold_user)
         missed_messages = MissedMessages(hub, core.router)
         self._reachability = PeerReachability(
-            self.exchange, node.reactor, hub.unix_time, is_cut_off, missed_messages.report, is_mesh
+            self.exchange, node.reactor, hub.unix_time, is_cut_off, missed_messages.report, is_mesh, may_be_cut_off
         )
         self._history_gaps: HistoryGaps | None = None
 

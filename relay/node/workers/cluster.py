@@ -51,6 +51,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
         leaders: The leader and term of each Raft group.
         leader: The cluster's leader.
         members: The cluster's permanent nodes.
+        lacks_majority: Whether the cluster has had no leader for too long.
         troubled: Whether any stored session may belong to a node that has been lost.
         has_stale_values: Whether worker 0 may lack last values.
     """
@@ -59,6 +60,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     leaders: dict[int, tuple[int, int]] = {}
     leader: int = 0
     members: tuple[int, ...] = ()
+    lacks_majority: bool = False
     troubled: bool = False
     has_stale_values: bool = False
 
@@ -108,16 +110,17 @@ class ClusterServer:
         """Send the state to all workers if it has changed."""
         member = self._member
         stores = member.stores
-        state = ClusterSnapshot(leader=member.leader(), members=tuple(member.members()))
+        state = ClusterSnapshot(
+            leader=member.leader(), members=tuple(member.members()), lacks_majority=member.lacks_majority()
+        )
         if stores is not None:
             leaders = {shard.number: (shard.group.leader, shard.group.term) for shard in stores.slots}
-            state = ClusterSnapshot(
-                stores.slots.group_numbers,
-                leaders,
-                state.leader,
-                state.members,
-                stores.sessions.troubled,
-                self._completeness.is_stale,
+            state = msgspec.structs.replace(
+                state,
+                groups=stores.slots.group_numbers,
+                leaders=leaders,
+                troubled=stores.sessions.troubled,
+                has_stale_values=self._completeness.is_stale,
             )
         if state != self._state:
             self._state = state

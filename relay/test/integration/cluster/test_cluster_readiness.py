@@ -8,6 +8,8 @@ import signal
 import time
 import urllib.error
 import urllib.request
+from contextlib import AsyncExitStack
+from functools import partial
 
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
@@ -15,7 +17,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli.main import cli
 from relay.client.aio import connect
 from relay.errors import Conflict, Unavailable
-from relay.test.support.polling import until
+from relay.test.support.polling import until, until_response
+from relay.test.support.scenarios.workers import connect_to_each_worker
 from relay.test.support.servers.cluster_processes import cluster
 from relay.test.support.servers.node_process import WAIT_S
 from relay.util.ports import free_port
@@ -65,6 +68,8 @@ class ReadinessTests(SynchronousTestCase):
             asyncio.run(self.check_removal(first, third))
             self.check_lost_majority(first, second)
             asyncio.run(self.check_stale_history(first))
+            first.stop()  # Otherwise each worker would count the peers that it has just lost.
+            asyncio.run(self.check_every_worker_is_unsure(first.start()))
 
     def check_healthy(self, node):
         result = run(node, "cluster", "status", "--wait", str(WAIT_S), "--json")
@@ -123,6 +128,11 @@ class ReadinessTests(SynchronousTestCase):
             self.assertEqual((page.last, page.stale), (1, True))
             with self.assertRaises(Unavailable):
                 await client.history("kept.b")
+
+    async def check_every_worker_is_unsure(self, node):
+        async with AsyncExitStack() as stack:
+            for client in await connect_to_each_worker(stack, node.tcp):
+                await until_response(partial(client.presence, "room"), lambda presence: presence.unsure)
 
 
 async def change_member(node, change, member):

@@ -128,6 +128,16 @@ class FaultTests(ClusterCase):
         self.cluster.cut_off = set()
         self.assertEqual(self.notices_of(self.ann), 1)
 
+    def test_lost_peer_is_remembered_until_this_node_knows_whether_it_is_cut_off(self):
+        reachability = self.cluster.cores[1].hub.reachability
+        self.cluster.leaderless = {1}
+        self.cluster.kill(2)
+        self.cluster.settle(LONG_S)
+        self.assertEqual(reachability.count_unreachable(), 1)
+        self.cluster.leaderless = set()
+        self.cluster.settle(2)
+        self.assertEqual(reachability.count_unreachable(), 0)
+
     def test_peer_crashes_while_this_node_is_paused(self):
         paused = self.patch(self.cluster.messages[1].peers, "was_paused", lambda: True)
         self.cluster.kill(2)
