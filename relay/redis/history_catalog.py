@@ -30,6 +30,11 @@ from relay.redis.state.keyspace import report_to
 KEYS_PER_STEP: Final = 1000
 REUSE_S_PER_STEP: Final = 0.05
 """How long the result of a scan is reused, for each step after a server's first. This limits the load on Redis."""
+USED_MS_FIELD: Final = "u"
+RETAINED_OFFSET_FIELD: Final = "ro"
+
+MinimumOf = Callable[[ChannelKey], int | None]
+"""Returns the value that a field of a channel's hash must reach, or None to leave the channel out."""
 
 
 @implementer(IHistoryCatalog)
@@ -103,17 +108,24 @@ class RedisHistoryCatalog:
                 await self._scan()
         return self._channels
 
-    async def find_active(self, since_ms: Callable[[ChannelKey], int | None]) -> AsyncIterator[ChannelKey]:
+    def find_active(self, since_ms: Callable[[ChannelKey], int | None]) -> AsyncIterator[ChannelKey]:
         """Yield the channels that have had a publication since their ``since_ms``, unless that is None.
 
         Raises ``RelayError``.
         """
+        return self._find_by_field(USED_MS_FIELD, since_ms)
+
+    def find_retaining(self, is_wanted: Callable[[str, str], bool]) -> AsyncIterator[ChannelKey]:
+        """Yield the wanted channels that have a last value, which may have been cleared. Raises ``RelayError``."""
+        return self._find_by_field(RETAINED_OFFSET_FIELD, lambda channel: 1 if is_wanted(*channel) else None)
+
+    async def _find_by_field(self, field: str, minimum_of: MinimumOf) -> AsyncIterator[ChannelKey]:
         try:
             for primary in self._client.primaries:
                 cursor = b"0"
                 while True:
                     cursor, channels = await self.scan_step(primary, cursor)
-                    for channel in await self._select_active(primary, channels, since_ms):
+                    for channel in await self._select_by_field(primary, channels, field, minimum_of):
                         yield channel
                     if cursor == b"0":
                         break
@@ -124,18 +136,18 @@ class RedisHistoryCatalog:
         """Return the channels that no scan finds any longer; see ``RedisHistory.find_purged``."""
         return await self._history.find_purged(partition, since_ms)
 
-    async def _select_active(
-        self, primary: RedisConnection, channels: dict[bytes, ChannelKey], since_ms: Callable[[ChannelKey], int | None]
+    async def _select_by_field(
+        self, primary: RedisConnection, channels: dict[bytes, ChannelKey], field: str, minimum_of: MinimumOf
     ) -> list[ChannelKey]:
-        start_times = {key: at_ms for key, channel in channels.items() if (at_ms := since_ms(channel)) is not None}
-        replies = await DeferredList([primary.execute("HGET", key, "u") for key in start_times], consumeErrors=True)
-        active = []
-        for key, (_, used_ms) in zip(start_times, replies, strict=True):
-            if isinstance(used_ms, Failure):
-                used_ms.raiseException()
-            if int(used_ms or 0) >= start_times[key]:
-                active.append(channels[key])
-        return active
+        minimums = {key: minimum for key, channel in channels.items() if (minimum := minimum_of(channel)) is not None}
+        replies = await DeferredList([primary.execute("HGET", key, field) for key in minimums], consumeErrors=True)
+        selected = []
+        for key, (_, value) in zip(minimums, replies, strict=True):
+            if isinstance(value, Failure):
+                value.raiseException()
+            if int(value or 0) >= minimums[key]:
+                selected.append(channels[key])
+        return selected
 
     async def scan_step(self, primary: RedisConnection, cursor: bytes) -> tuple[bytes, dict[bytes, ChannelKey]]:
         """Return the next cursor, and some channels by the keys of their hashes. Raises ``RelayError``."""

@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
+from msgspec.structs import replace
 from twisted.internet.interfaces import IReactorTime
 
 from relay.interfaces import IHistory
@@ -189,11 +190,18 @@ class RedisHistorySubscriber:
         self._missed_since_ms: BoundedTable[ChannelKey, int] = BoundedTable(CHANNELS_MAX)
         """For the channels that have caught up in an open gap, the time from which they had missed publications."""
         self._receiving_since_ms = self._started_at_ms
+        self.on_subscribed: list[Callable[[], object]] = []
+        """Called when the subscription to any partition has started or been restored."""
 
     @property
     def backlog(self) -> int:
         """The number of channels that are catching up."""
         return len(self._catching_up)
+
+    @property
+    def is_subscribed(self) -> bool:
+        """Whether the subscriptions have started, and none is lost."""
+        return bool(self._subscribed) and not self._lost_at_ms
 
     @property
     def is_live(self) -> bool:
@@ -341,6 +349,8 @@ class RedisHistorySubscriber:
         if self._subscribers is not None:
             self._subscribers.search_channels()
         self._start_reads()
+        for observer in self.on_subscribed:
+            observer()
 
     def unseen_since_ms(self, key: ChannelKey) -> int | None:
         """Return from when an unknown channel in an open gap has to be read, or None for any other channel."""
@@ -451,7 +461,11 @@ class RedisHistorySubscriber:
 
         self._check_for_loss(catch_up, page)
         for publication in page.publications:
-            self._deliver(catch_up.key, page.epoch, publication)
+            # Unlike a live publication, one that was read does not say that it is the last value.
+            is_last_value = page.retained is not None and page.retained.offset == publication.offset
+            self._deliver(
+                catch_up.key, page.epoch, replace(publication, retained=True) if is_last_value else publication
+            )
             catch_up.after = publication.offset
             catch_up.epoch = page.epoch
 

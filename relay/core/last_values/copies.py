@@ -3,6 +3,7 @@
     the values of a Raft group                  come from this node's replica, after a start or a snapshot
     those of a group's in-memory histories      come from the table of the group's leader
     those of a secondary worker                 come from the table of worker 0
+    those of the histories in Redis             come from Redis, if the node has a store of its own
 
 Merging by time would not do. It cannot show that a value has been deleted, and a process that wakes up from a pause
 stamps old publications with the present time.

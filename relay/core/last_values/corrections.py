@@ -71,7 +71,11 @@ def send_correction(hub: Hub, realm_name: str, event: Message, changed_ms: int) 
     realm = hub.realms.get(realm_name)
     if realm is None:
         return
-    for channel in (realm.channels.get(event.name), *realm.patterns.match(event.name)):
+    # A store that tracks positions supplies the value itself, but only to those who subscribe by name.
+    history = hub.channel_rule(event.name).history
+    is_recovered = history is not None and hub.stores.history(history.kind).tracks_positions
+    named = None if is_recovered else realm.channels.get(event.name)
+    for channel in (named, *realm.patterns.match(event.name)):
         if channel is None or not pattern_reaches(channel.name, event.name):
             continue
         receivers = [

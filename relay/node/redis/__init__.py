@@ -20,6 +20,7 @@ Modules:
     version_check: Looks for nodes of an incompatible release, before this one starts.
     messaging: The links to other processes, and the feed of publications.
     missed_channels: Finds the channels that pattern subscribers have missed.
+    history_values: Fetches the last values of the histories, for a node with its own store.
     workers, worker_transport: Combine those links with the ones between workers.
     expiry: Follows Redis's clock, runs the sweeper, and reports lost data.
     users: The directory for ``redis.users``.

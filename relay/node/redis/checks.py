@@ -40,8 +40,8 @@ NO_WAIT: Final = (
     "or accept that with `redis.wait_replicas: 0`"
 )
 NO_SCAN: Final = (
-    "Redis does not permit SCAN, so relay cannot list the histories, or find those that its index has lost; "
-    "add +scan to relay's ACL user"
+    "Redis does not permit SCAN, so relay cannot list the histories, find those that its index has lost, or fetch the "
+    "last values that a node with its own store has missed; add +scan to relay's ACL user"
 )
 
 

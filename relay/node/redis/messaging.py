@@ -14,6 +14,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
+from relay.config import Config
 from relay.core.channels.event_filters import subscribers_of
 from relay.core.collaborators import HubCollaborators
 from relay.core.internode.lookups import process_id_of
@@ -24,6 +25,7 @@ from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
 from relay.node.exchange import NodeConnector
+from relay.node.redis.history_values import HistoryValues
 from relay.node.redis.missed_channels import MissedChannels
 from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
 from relay.node.redis.worker_transport import RedisWorkerTransport
@@ -217,6 +219,11 @@ class RedisBroadcastService(RedisService):
         links = self._create_links(_random_number(), others=channels, on_subscribed=self._subscription_changed)
         self._connect(node, links)
         self.connector.track_history_gaps()
+        self._history_values = HistoryValues(self._core, self._stores, self.history_subscriber)
+
+    def reconfigured(self, config: Config) -> None:
+        """Fetch the last values of the channels whose history is now in Redis."""
+        self._history_values.follow_rules(config)
 
     def _subscription_changed(self, is_subscribed: bool) -> None:
         # In a Redis Cluster, publications arrive from each shard instead of on the links' connection.
@@ -225,6 +232,7 @@ class RedisBroadcastService(RedisService):
 
     def startService(self) -> None:
         super().startService()
+        self._history_values.follow_rules(self._core.hub.config)
         self._exchange.remote_nodes.startup.begin_with_discovery(
             self.links.discovered_nodes, self.links.is_discovering, self._config.messages.meeting_s
         )

@@ -88,6 +88,43 @@ class SharedRedisTests(SynchronousTestCase):
         with sharing(2, config, "--user", *user.split()) as (self.redis, self.nodes):
             asyncio.run(self.scenario())
 
+    def test_patterns_find_the_last_values_that_a_node_has_missed(self):
+        """The steps share the node, which runs alone because nothing but Redis may supply the values."""
+        config = {"channels": [{"pattern": "kept.*", "history": {"kind": "redis"}}]}
+        with sharing(1, config) as (self.redis, self.nodes):
+            asyncio.run(self.check_values_after_restart(self.nodes[0]))
+            asyncio.run(self.check_values_after_outage(self.nodes[0]))
+
+    async def check_values_after_restart(self, node: NodeProcess) -> None:
+        async with await connect(node.tcp) as ann:
+            await ann.publish("kept.1", "value", flags=["retained"])
+            await ann.publish("kept.1", "not retained")
+            await ann.publish("kept.2", "cleared", flags=["retained"])
+            await ann.publish("kept.2", b"", flags=["retained"])
+            await ann.publish("kept.3", "not retained")
+        node.stop()
+        node.start()
+
+        async with await connect(node.tcp) as bob:
+            reader = Reader()
+            await bob.subscribe("kept.*", reader, retained=True)
+            await until_response(lambda: bob.last_values("kept.*"), lambda values: not values.stale)
+            values = await bob.last_values("kept.*")
+            self.assertEqual([(event.name, event.value) for event in values], [("kept.1", "value")])
+            await until(lambda: reader.events)
+            self.assertEqual(reader.events, [(1, "value")])
+
+    async def check_values_after_outage(self, node: NodeProcess) -> None:
+        """Redis comes back without its data, so the value is removed."""
+        async with await connect(node.tcp) as bob:
+            bodies: list[bytes] = []
+            await bob.subscribe("kept.*", lambda event: bodies.append(event.body), retained=True)
+            await until(lambda: bodies)
+            self.redis.end(signal.SIGKILL)
+            await asyncio.to_thread(self.redis.start)
+            await until(lambda: bodies[-1] == b"", "the removal")
+            self.assertEqual(list(await bob.last_values("kept.*")), [])
+
     def test_node_that_never_connected_is_unready(self):
         """A wrong password is named by /readyz, until it is corrected on the server."""
         redis = RedisProcess().start()

@@ -88,6 +88,17 @@ class MissedPublicationTests(SynchronousTestCase):
         self.store("a", 1)
         self.assertEqual(self.delivered[-1], ("a", 1204))
 
+    def test_missed_last_value_is_delivered_as_such(self):
+        flags = []
+        subscriber = RedisHistorySubscriber(
+            self, lambda *args: flags.append(args[-1].retained), lambda _: [("r", "a")], self.clock, self.now_ms
+        )
+        value = HistoryAppend("r", "a", b"x", self.now_ms(), Retention(messages_max=5000), retained=True)
+        self.history.append([value], lambda stored: None)
+        self.store("a", 1, is_received=False)
+        subscriber.set_subscribed(True)
+        self.assertEqual(flags, [True, False])
+
     def reconnect_with_a_pattern(self, missed_count):
         """Return the list that records each abandoned search."""
         abandoned = []
