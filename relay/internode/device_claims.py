@@ -6,8 +6,9 @@ session instead. They then report whether that session is connected, and if it i
 With a table of names (see ``lookups``), the claim goes only to the processes that are listed for the user.
 
 If two nodes claim a device at the same time, each sees the other's claim before either session starts. The node with
-the higher number wins. If both nodes have a session for the device after a network partition, the newer session wins
-(see ``exchange``).
+the higher number wins. The loser is told to try again if the winner can be a hello that the same client has abandoned,
+which it is if both name the same ``Hello.instance``, or none. If both nodes have a session for the device after a
+network partition, the newer session wins (see ``exchange``).
 
 A connected session takes precedence over a disconnected one, whatever their ages.
 
@@ -44,7 +45,7 @@ class DeviceClaim:
     def __init__(self, instance: str, on_end: Callable[[], object]) -> None:
         self.instance = instance
         self.is_own_rival = False
-        """Whether it competes with another hello of the same client, which may be one that the client has abandoned."""
+        """Whether it competes with a hello that can be of the same client, which may have abandoned it."""
         self._on_end: Callable[[], object] | None = on_end
         self.lost = False
         self.timer: TimerCall | None = None
@@ -104,7 +105,7 @@ class DeviceClaims:
             if not claims:
                 del self._pending_claims[device]
             if claim.lost and claim.is_own_rival:
-                return errors.Unavailable("another node is handling an earlier hello of this client; reconnect")
+                return errors.Unavailable("another node is handling another login of this device; reconnect")
             if claim.lost:
                 return errors.Conflict("the device is already connected, or is connecting to another node")
             return None
@@ -117,7 +118,7 @@ class DeviceClaims:
 
         def answered(tally: DeliveryTally) -> None:
             is_connected_elsewhere = refuse and tally.reached > 0
-            if instance and isinstance(tally.error, errors.Unavailable):
+            if isinstance(tally.error, errors.Unavailable):
                 claim.is_own_rival = True
             claim.end(refused=tally.error is not None or is_connected_elsewhere)
 
@@ -138,7 +139,7 @@ class DeviceClaims:
         if node > self._node:
             for claim in claims:
                 claim.lost = True
-                claim.is_own_rival = bool(instance) and instance == claim.instance
+                claim.is_own_rival = instance == claim.instance
         return node < self._node
 
 

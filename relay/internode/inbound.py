@@ -134,7 +134,7 @@ class InboundDispatcher:
             self._source.sent_after = peer.last_received_at if login.repeated else peer.sent_after
             device = realm, target.name, target.device or ""
             if self._claims.resolve_conflict(device, peer.node, login.instance):
-                is_own_rival = login.instance and login.instance == self._claims.instance_of(device)
+                is_own_rival = login.instance == self._claims.instance_of(device)
                 refusal = errors.Unavailable if is_own_rival else errors.Conflict
                 self._send_error(peer, number, message, refusal(f"the device is connecting to node {self._node}"))
                 self._repeat_claim(peer, device)  # The refusal may arrive too late.

@@ -124,7 +124,10 @@ class HangUpTests(SynchronousTestCase):
 
 
 class UnnoticedHelloTests(SynchronousTestCase):
-    """Both connections look open. The loser may reconnect only if the winner is a hello of the same client."""
+    """Both connections look open. The loser may reconnect only if the winner is a hello of the same client.
+
+    A client that names no instance, such as one of MQTT, may reconnect too if its hello has never got a session.
+    """
 
     def hello(self, node, instance, **keys):
         guest = FakeClient(self.all.cores[node])
@@ -132,8 +135,8 @@ class UnnoticedHelloTests(SynchronousTestCase):
         guest.send(kinds.HELLO, "", body, seq=0)
         return guest
 
-    def assert_only_own_rival_may_return(self, compete):
-        for first, second, may_return in (("a", "a", True), ("a", "b", False), ("", "", False)):
+    def assert_only_own_rival_may_return(self, compete, is_loser_refused=False):
+        for first, second, may_return in (("a", "a", True), ("a", "b", False), ("", "", is_loser_refused)):
             self.all = MessageCluster()
             self.all.settle(6.0)
             guests = compete(first, second)
@@ -153,7 +156,10 @@ class UnnoticedHelloTests(SynchronousTestCase):
         self.assert_only_own_rival_may_return(partial(self.log_in_twice, 2))
 
     def test_simultaneous_logins(self):
-        self.assert_only_own_rival_may_return(lambda first, second: (self.hello(1, first), self.hello(2, second)))
+        def compete(first, second):
+            return self.hello(1, first), self.hello(2, second)
+
+        self.assert_only_own_rival_may_return(compete, is_loser_refused=True)
 
     def test_login_during_a_slow_claim(self):
         def compete(first, second):
@@ -162,7 +168,7 @@ class UnnoticedHelloTests(SynchronousTestCase):
             self.all.settle(0.1)
             return earlier, self.hello(1, second)
 
-        self.assert_only_own_rival_may_return(compete)
+        self.assert_only_own_rival_may_return(compete, is_loser_refused=True)
 
     def test_resume(self):
         def compete(first, second):
