@@ -210,9 +210,14 @@ class Campaign:
         if how == "sync":
             await self._failing_syncs()
             return
+        outcomes = self.channels[-1].outcomes
+        enough = outcomes.acknowledged + self.options.window // 2
         await asyncio.sleep(self.random.uniform(*LOAD_S))
         if how == "full":
             await self._full(sources)
+        else:
+            # A busy machine needs longer to give the round something that it could lose.
+            await self._expect(lambda: outcomes.acknowledged >= enough, "too few publications were acknowledged")
         process = self.node.process
         assert process is not None
         if process.poll() is not None:
