@@ -48,7 +48,8 @@ class _Result:
 def update(paths: Sequence[Path], docs: Path = report.DOCS) -> list[str]:
     """Replace the tables for which the files have any row, and return the names of the rows that they lack.
 
-    If several files have a row, the last one counts. Raises ``ConfigError``.
+    The machine and the versions are replaced together with the largest part, "production". If several files have a
+    row, the last one counts. Raises ``ConfigError``.
     """
     by_row = _read_results(paths)
     by_part: defaultdict[str, list[_Result]] = defaultdict(list)
@@ -60,12 +61,13 @@ def update(paths: Sequence[Path], docs: Path = report.DOCS) -> list[str]:
         if not results:
             continue
         page = docs / PAGES[part]
-        conditions = _conditions(part, results)
+        command = _command(part, results)
         if part == "production":
-            blocks = [conditions, *figures.for_manual([figure for result in results for figure in result.figures])]
+            report.write("conditions", _conditions(list(by_row.values())), page=page)
+            blocks = [command, *figures.for_manual([figure for result in results for figure in result.figures])]
         else:
             create_table = figures.deployment_table if part == "deployments" else figures.peer_table
-            blocks = [create_table([result.figures[0] for result in results]), conditions]
+            blocks = [create_table([result.figures[0] for result in results]), command]
         report.write(part, *blocks, page=page)
     return [name for name in production.ROWS if name not in by_row]
 
@@ -106,12 +108,13 @@ def _read_run(path: Path) -> dict[str, Any]:
     return run
 
 
-def _conditions(part: str, results: Sequence[_Result]) -> str:
+def _command(part: str, results: Sequence[_Result]) -> str:
     command = "bench/compare" if part == "production" else f"bench/compare --only {part}"
+    rounds = " or ".join(map(str, sorted({result.run["rounds"] for result in results})))
+    return f"`{command}`, with `--rounds` {rounds}."
+
+
+def _conditions(results: Sequence[_Result]) -> str:
     runs = [result.run for result in results]
-    rounds = " or ".join(map(str, sorted({run["rounds"] for run in runs})))
-    load = max(run["load_average"] for run in runs)
     versions = "; ".join(sorted({version for run in runs for version in run["versions"]}))
-    return report.paragraph(
-        f"`{command}`, with `--rounds` {rounds}. {runs[0]['machine']}, load average {load:.0f}. Versions: {versions}."
-    )
+    return report.paragraph(f"{runs[0]['machine']}. Versions: {versions}.")

@@ -14,7 +14,6 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from relay.test.support.paths import CHECKOUT
-from relay.util.version import installed_version
 
 DOCS = CHECKOUT / "docs"
 PAGE = DOCS / "internals/benchmarks.md"
@@ -66,11 +65,6 @@ def describe_interpreter() -> str:
     else:
         build = "built without --enable-optimizations"
     return f"Python {platform.python_version()} ({build})"
-
-
-def method(command: str) -> str:
-    """Describe a measurement by its command, relay's release and the machine."""
-    return f"`{command}`, relay {installed_version()}, {machine()}"
 
 
 def busy_share() -> tuple[int, int]:
