@@ -264,10 +264,12 @@ def parse_shard(text):
     return int(number), int(count)
 
 
-def default_job_count(suites):
-    """Return more than the number of CPUs, because many tests spend their time waiting, above all the extended ones."""
-    waiting = 4 if "extended" in suites else 2
-    return min((os.cpu_count() or 1) + waiting, JOBS_DEFAULT_MAX)
+def default_job_count():
+    """Return a few more than the number of CPUs, because many tests spend their time waiting.
+
+    Yet more would only prolong each test, and its nodes and browsers use CPU time for as long as it lasts.
+    """
+    return min((os.cpu_count() or 1) + 2, JOBS_DEFAULT_MAX)
 
 
 def parse_arguments(argv):
@@ -314,7 +316,7 @@ def parse_arguments(argv):
         parser.add_argument(f"--{suite}", action="store_const", dest="suites", const=[suite], help=argparse.SUPPRESS)
     parser.add_argument("--cwd", default=".", help=argparse.SUPPRESS)
     options, options.trial = parser.parse_known_intermixed_args(argv)
-    options.jobs = options.jobs or default_job_count(options.suites)
+    options.jobs = options.jobs or default_job_count()
     try:
         selected = select(options.names, options.cwd)
     except UnknownTestError as error:
