@@ -174,7 +174,13 @@ def run_jobs(jobs, limit, results, fork_servers):
 def select(names, cwd):
     """Return trial's names for the given names, without those that another of them includes."""
     selected = dict.fromkeys(each for name in names for each in resolve(name, cwd))
-    return [name for name in selected if not any(name.startswith(f"{other}.") for other in selected)]
+    return [name for name in selected if selected.keys().isdisjoint(_parents(name))]
+
+
+def _parents(name):
+    """Return the dotted names of the packages, the module and the class that include ``name``."""
+    segments = name.split(".")
+    return [".".join(segments[:length]) for length in range(1, len(segments))]
 
 
 def batch_kind(name):
