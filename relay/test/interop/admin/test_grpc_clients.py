@@ -384,22 +384,22 @@ class DocsTests(SynchronousTestCase):
             sample.code.replace("localhost:8080", f"127.0.0.1:{node.web}").replace('{"token": "…"}', "{}")
             for sample in samples
         )
-        publish = publish.replace(", metadata=key", "")
+        # On a busy machine, a new process and a new node can take longer than the sample allows.
+        publish = publish.replace("timeout=5, metadata=key", f"timeout={WAIT_S}")
         environment = {**os.environ, "PYTHONPATH": stub_directory(), "PYTHONUNBUFFERED": "1"}
 
         def start(code: str) -> subprocess.Popen[str]:
             return subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env=environment)
 
-        with start(listen) as listening:
-            self.addCleanup(listening.kill)
-            assert listening.stdout is not None
-            reached = ""
-            while reached != "1":
-                with start(publish) as publishing:
-                    reached = publishing.communicate(timeout=WAIT_S)[0].strip()
-                self.assertIn(reached, ("0", "1"))
-            self.assertEqual(listening.stdout.readline(), 'room.1 {"text": "hi"}\n')
-            listening.kill()
+        listening = self.enterContext(start(listen))
+        self.addCleanup(listening.kill)
+        assert listening.stdout is not None
+        reached = ""
+        while reached != "1":
+            with start(publish) as publishing:
+                reached = publishing.communicate(timeout=WAIT_S)[0].strip()
+            self.assertIn(reached, ("0", "1"))
+        self.assertEqual(listening.stdout.readline(), 'room.1 {"text": "hi"}\n')
 
 
 class ProxyTests(SynchronousTestCase):
