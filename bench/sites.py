@@ -23,12 +23,12 @@ from relay.util.version import installed_version
 
 USERS = 100
 OPTIONS: dict[str, object] = {"json": False, "procedure": "hello.u0"}
-"""Bodies are texts. The first user provides the one procedure that the site lets it register."""
+"""Bodies are texts. The first user provides the procedure."""
 
 
 @contextlib.contextmanager
 def site_on_relay(source: Path = ROOT) -> Iterator[Deployment]:
-    """Run a new site, of which only the ports and the hourly bytes of a user's budget are changed."""
+    """Run a new site with other ports, more hourly bytes in a user's budget, and a procedure for each user."""
     command = ["env", f"PYTHONPATH={source}", sys.executable, "-m", "relay"]
     with temp_directory() as directory:
         subprocess.run([*command, "new", "site"], cwd=directory, check=True, stdout=subprocess.DEVNULL)
@@ -38,6 +38,9 @@ def site_on_relay(source: Path = ROOT) -> Iterator[Deployment]:
         for listener in config["listeners"]:
             listener["address"] = f"tcp:{ports[listener['name']]}:interface={LOCAL}"
         config["user_budget"]["bytes_per_hour_max"] = "4GiB"
+        permissions = config["auth"]["jwt"][0]["permissions"]
+        permissions["register"] = ["hello.{user}"]
+        permissions["call"].append("hello.*")
         (site / "relay.yaml").write_text(json.dumps(config))
 
         secret = (site / config["auth"]["jwt"][0]["secret"]["file"]).read_text().strip()
