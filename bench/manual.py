@@ -31,7 +31,7 @@ README_ROWS = {
     "call-pydantic-fastapi": "A call to a Python handler that uses pydantic and asyncio | FastAPI",
     "jobs-celery": "Jobs that are each flushed to disk, counting the producer and the worker | Celery on Redis",
     "pairs": "Messages from one client to another, 50 at a time | nats-server",
-    "web-single": "A back end publishes to users over HTTP, with history in memory | Centrifugo",
+    "http-1": "A back end publishes to users over HTTP | Centrifugo",
     "mqtt-persistent-qos1": "MQTT with QoS 1 to persistent sessions, which only relay flushes to disk | Mosquitto",
 }
 """The first two cells of each row in the README's table."""
