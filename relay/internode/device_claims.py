@@ -6,9 +6,9 @@ session instead. They then report whether that session is connected, and if it i
 With a table of names (see ``lookups``), the claim goes only to the processes that are listed for the user.
 
 If two nodes claim a device at the same time, each sees the other's claim before either session starts. The node with
-the higher number wins. The loser is told to try again if the winner can be a hello that the same client has abandoned,
-which it is if both name the same ``Hello.instance``, or none. If both nodes have a session for the device after a
-network partition, the newer session wins (see ``exchange``).
+the higher number wins. If both hellos have the same ``Hello.instance``, or neither has one, the winner may be an
+attempt that the same client has abandoned, so the loser is told to try again. If both nodes have a session for the
+device after a network partition, the newer session wins (see ``exchange``).
 
 A connected session takes precedence over a disconnected one, whatever their ages.
 
