@@ -172,16 +172,12 @@ WEEKLY_PARTS = frozenset(
         "test_nat_matrix.SpecialNetworkTests",
         "test_unattended.GuideTests.test_faults_and_a_revoked_key",
         # Further variants of a sweep:
-        "test_conformance_mesh.ConformanceTests.test_sample",
-        "test_conformance_single.ConformanceTests.test_sample_with_workers",
         "test_console_sweeps.NodeTests",
         "test_console_sweeps.RedisTests",
         "test_console_sweeps.WorkerTests",
         "test_entry_points.PlainFunctionTests",
         "test_entry_points.TwistedCoroutineTests",
         "test_entry_points.WrappedTaskTests",
-        "test_live_queries.GuideTests.test_cluster",
-        "test_live_queries.GuideTests.test_two_redis_nodes",
         "test_neighbours.AllAtOnceTests",
         "test_neighbours.NeighbourTests.test_checklist_leaves_a_share_for_the_neighbour",
         "test_neighbours.OneRealmTests.test_budget_holds_when_queues_and_services_are_on_other_nodes",
@@ -268,7 +264,6 @@ WEEKLY_PARTS = frozenset(
         "test_production_hosts.LastReleaseTests.test_nodes_on_redis_start_together_once_all_have_stopped",
         "test_production_hosts.LastReleaseTests.test_script_of_the_user_cannot_upgrade_one_host_of_a_cluster",
         *(f"test_upgraded_sites.{site}Tests.test_after_a_kill" for site in ("Cluster", "Redis", "Workers")),
-        "test_upgraded_sites.WorkersTests.test_after_a_graceful_stop",
         # The same with the newest releases of libraries, instead of the pinned ones:
         "test_live_queries.GuideTests.test_recipes_with_the_newest_libraries",
         # The maintainers' tools that are seldom used:
