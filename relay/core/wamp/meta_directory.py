@@ -284,6 +284,9 @@ class MetaDirectory:
             return None
 
         name = meta_object.target.name
+        if member.is_in_process:
+            # Such code registers and subscribes only when it starts, so the loss would last until the node restarts.
+            raise errors.Denied(f"this {request.kind} belongs to a component or plugin; remove that from the node")
         if request.kind == "registration":
             return self._router.procedures.revoke(member, procedure_key(name, meta_object.prefix), request.text)
         reason = errors.Denied(request.text or "the subscription was revoked")

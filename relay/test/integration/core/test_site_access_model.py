@@ -127,6 +127,7 @@ class DetourModelTests(ModelCase):
             self.machine.join_a_component(name, policy, node=0)
         for name in ("own", "shared", "client's"):
             self.machine.take_over_by_force(name, node=0)
+            self.machine.remove_a_provider(name, node=0)
         for issuer, claim in product(detours.KEYS, detours.CHANNELS_BY_CLAIM):
             self.machine.try_each_spelling(issuer, claim, node=0)
         self.machine.repeat_a_signed_request(node=0)

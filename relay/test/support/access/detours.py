@@ -5,6 +5,7 @@
 - A role that has rules in one realm is refused in a realm for which it has no entry.
 - A client cannot join a component's procedure, whether or not the component has standbys on other nodes.
 - A client cannot take over a component's procedure, not even one that the component shares.
+- A monitoring client cannot remove a component from its procedure.
 - A subscription token opens one channel, whose spelling its issuer decides.
 - A signed request to an HTTP bridge is accepted once, on whichever node.
 - A view's cursor does not show how often a denied channel has changed.
@@ -39,6 +40,7 @@ QUESTIONS = (
     "role in a realm",
     "joining a component",
     "replacing a provider by force",
+    "removing a provider",
     "spelling",
     "signed request",
     "field of a result",
@@ -109,6 +111,13 @@ class Usurper(WampClient):
         """Return whether the client replaces the providers of ``procedure``."""
         return self._request(wamp.REGISTER, {"force_reregister": True}, procedure)[0] == wamp.REGISTERED
 
+    def remove_callee(self, procedure):
+        """Return whether the meta API accepts the removal of a provider of ``procedure``."""
+        registration = self.call_meta("registration.lookup", procedure)
+        callee, *_ = self.call_meta("registration.list_callees", registration)
+        reply = self._request(wamp.CALL, {}, "wamp.registration.remove_callee", [registration, callee])
+        return reply[0] == wamp.RESULT
+
 
 def sign(user, issuer="relay", **claims):
     claims |= {"sub": user, "iss": issuer, "exp": time.time() + 3600}
@@ -176,17 +185,26 @@ class DetourMachine(RuleBasedStateMachine):
         is_invited = (name, policy) == ("shared", "first")
         self.compare("joining a component", is_invited, client.join(f"component.{name}", policy), (name, policy))
 
-    @rule(name=choice("own", "shared", "client's"), node=numbers)
-    def take_over_by_force(self, name, node):
+    def provided_procedure(self, name, node):
+        """Return the full name of a component's procedure, or of a new one of a client on the next node."""
         client = self.connect(node, permissions={"call": ["**"]})
         wait_until(lambda: client.call("component.own")["kind"] == "reply", "the component")
-        procedure = f"component.{name}"
-        is_of_client = name == "client's"
-        if is_of_client:
-            procedure = client.name
-            assert self.connect(node + 1, Usurper, permissions={"register": ["**"]}).take_over(procedure)
+        if name != "client's":
+            return f"component.{name}"
+        assert self.connect(node + 1, Usurper, permissions={"register": ["**"]}).take_over(client.name)
+        return client.name
+
+    @rule(name=choice("own", "shared", "client's"), node=numbers)
+    def take_over_by_force(self, name, node):
+        procedure = self.provided_procedure(name, node)
         is_taken = self.connect(node, Usurper, permissions={"register": ["**"]}).take_over(procedure)
-        self.compare("replacing a provider by force", is_of_client, is_taken, name)
+        self.compare("replacing a provider by force", name == "client's", is_taken, name)
+
+    @rule(name=choice("own", "shared", "client's"), node=numbers)
+    def remove_a_provider(self, name, node):
+        procedure = self.provided_procedure(name, node)
+        is_removed = self.connect(node, Usurper, permissions={"call": ["wamp.**"]}).remove_callee(procedure)
+        self.compare("removing a provider", name == "client's", is_removed, name)
 
     @rule(issuer=choice(*KEYS), claim=choice(*CHANNELS_BY_CLAIM), node=numbers)
     def try_each_spelling(self, issuer, claim, node):

@@ -132,6 +132,19 @@ class TakeoverTests(ClusterCase):
         self.start_component(1, force_reregister=True)
         self.assertEqual([message[0] for message in old.receive()], [UNREGISTERED])
 
+    def test_monitor_removes_nothing_from_a_component(self):
+        component = self.start_component(2)
+        component.subscribe("room")
+        for node in (1, 2):
+            monitor = self.connect(node, "monitor", MONITOR)
+            procedure = self.call(monitor, "registration.lookup", "add")
+            refusals = [
+                self.call(monitor, "registration.remove_callee", procedure, component.session),
+                self.call(monitor, "subscription.remove_subscriber", ROOM, component.session),
+            ]
+            self.assertEqual(refusals, ["denied", "denied"])
+        self.assertEqual(component.receive(), [])
+
     def test_callee_on_a_starting_node_stays(self):
         self.start_callee(4)
         new = self.wamp_client(1)
