@@ -83,7 +83,7 @@ class RedisHistoryCatalog:
         try:
             return await self.find_channels() if self._client.up else {}
         except Denied as error:
-            # SCAN is optional, so the channels of the other stores must still be listed.
+            # The channels of the other stores must still be listed.
             if not self._has_logged_denial:
                 self._has_logged_denial = True
                 log.warn("{error}", error=str(error))

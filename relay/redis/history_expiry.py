@@ -92,7 +92,7 @@ class HistoryExpiry:
             for primary in list(self._cursors):
                 await self._scan_server(primary)
         except Denied:
-            self._cursors.clear()  # ``RedisCheckService`` warns about the missing permission.
+            self._cursors.clear()  # ``RedisCheckService`` reports the missing permission.
         if not self._cursors:
             self._next_scan_s = self._clock.seconds() + SCAN_PAUSE_S
 

@@ -49,8 +49,8 @@ HISTORIES: Final = (
     "ZRANGE KEY 0 0",
     "ZRANGEBYSCORE KEY 0 0",
     "ZREM KEY member",
+    "SCAN invalid",
 )
-LISTING_HISTORIES: Final = ("SCAN invalid",)
 WAIT_REPLICAS: Final = ("WAIT 0 1",)
 WAIT_AOF: Final = ("WAITAOF 0 0 1",)
 STORE: Final = (

@@ -39,10 +39,6 @@ NO_WAIT: Final = (
     "Redis has replicas but refuses WAIT, so a failover can lose acknowledged writes; add +wait to relay's ACL user, "
     "or accept that with `redis.wait_replicas: 0`"
 )
-NO_SCAN: Final = (
-    "Redis does not permit SCAN, so relay cannot list the histories, find those that its index has lost, or fetch the "
-    "last values that a node with its own store has missed; add +scan to relay's ACL user"
-)
 
 
 class RedisCheck:
@@ -131,8 +127,6 @@ class RedisCheck:
             warnings.append(NO_INFO)
         if primary.server_clock.offset_s is None:
             warnings.append(NO_TIME)
-        if await requirements.find_refusals(primary, Access(self._prefix, requirements.LISTING_HISTORIES)):
-            warnings.append(NO_SCAN)
         return warnings
 
     def _needed_access(self) -> Iterator[Access]:

@@ -74,7 +74,7 @@ class MissedChannels:
                     while subscriber.backlog >= BACKLOG_MAX:
                         await deferLater(self._hub.clock, RETRY_S)
             except Denied as error:
-                # SCAN is optional. Without it, the gaps stay open.
+                # The gaps stay open until Redis permits SCAN.
                 self._is_scan_denied = True
                 log.warn("new channels under a pattern catch up only with their next event: {error}", error=str(error))
                 return

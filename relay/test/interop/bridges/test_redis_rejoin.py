@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import re
+import signal
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -110,16 +111,27 @@ class RejoinTests(SynchronousTestCase):
         )
         self.run_checks([self.start_server()], checks, {}, {})
 
-    def test_cluster_and_workers(self):
+    def start_cluster(self):
         self.cluster = RedisClusterProcesses(replicas=False, node_timeout_ms=60_000)
         self.addCleanup(self.cluster.close)
         self.cluster.start()
+
+    def test_cluster_and_workers(self):
+        self.start_cluster()
         checks = (
             self.check_pattern_gets_a_new_channel,
             self.check_watcher_learns_what_it_missed,
             self.check_node_without_one_shard_gives_up_its_queues,
         )
         self.run_checks(self.cluster.primaries, checks, {"workers": 2}, {})
+
+    def test_own_stores_on_a_cluster(self):
+        self.start_cluster()
+        own_store = {"store": {"kind": "memory"}}
+        checks = self.check_pattern_finds_missed_last_values, self.check_reload_fetches_the_values_of_a_new_rule
+        new_rule = {"pattern": "*.new.*", "history": {"kind": "redis"}}
+        with_new_rule = own_store | {"channels": [*SETTINGS["channels"], new_rule]}
+        self.run_checks(self.cluster.primaries, checks, own_store, with_new_rule)
 
     def test_own_stores_without_the_permission_to_scan(self):
         own_store = {"store": {"kind": "memory"}}
@@ -148,6 +160,37 @@ class RejoinTests(SynchronousTestCase):
         await assert_receives(values, [1, 2])
         await healthy.publish("a.kept.old", 3)
         await assert_receives(values, [1, 2, 3])
+
+    async def retain_on_all_shards(self, endpoint, prefix):
+        numbers = list(range(20))
+        async with await endpoint.client() as client:
+            for number in numbers:
+                await client.publish(f"{prefix}.{number}", number, flags=["retained"])
+        return numbers
+
+    async def assert_has_last_values(self, endpoint, pattern, expected):
+        client = await when_available(endpoint.client)
+
+        async def has_values():
+            values = await client.last_values(pattern)
+            return not values.stale and sorted(event.value for event in values) == expected
+
+        await until(has_values)
+
+    async def check_pattern_finds_missed_last_values(self, victim, healthy):
+        with self.cut_off():
+            numbers = await self.retain_on_all_shards(healthy, "e.kept")
+        await self.assert_has_last_values(victim, "e.kept.*", numbers)
+
+    async def check_reload_fetches_the_values_of_a_new_rule(self, victim, healthy):
+        with self.cut_off():
+            numbers = await self.retain_on_all_shards(healthy, "e.new")
+        await self.assert_has_last_values(victim, "e.new.*", [])
+
+        victim.node.config["channels"] = healthy.node.config["channels"]
+        victim.node.write_config()
+        victim.node.signal(signal.SIGHUP)
+        await self.assert_has_last_values(victim, "e.new.*", numbers)
 
     async def check_next_event_starts_the_catch_up(self, victim, healthy):
         self.on_all_servers("ACL", "SETUSER", "n0", "-scan", "-@set", "-wait")

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
 from relay.errors import Unavailable
-from relay.node.redis.checks import NO_INFO, NO_SCAN, RedisCheck
+from relay.node.redis.checks import NO_INFO, RedisCheck
 from relay.redis import requirements
 from relay.test.support.deployment import run_relay
 from relay.test.support.faults.rewriting_proxy import RewritingProxy
@@ -69,10 +69,9 @@ class CheckTests(RedisTestCase):
         set_user(self.redis, rules)
         return await self.check(self.redis.address, settings, **LOGIN, **redis)
 
-    async def test_forbidden_scan_is_a_warning(self):
-        findings = await self.check_user(f"{ACL} -scan", HISTORIES)
-        self.assertEqual(findings.errors, [])
-        self.assertEqual(findings.warnings, [NO_SCAN])
+    async def test_histories_need_scan(self):
+        (error,) = (await self.check_user(f"{ACL} -scan", HISTORIES)).errors
+        self.assertIn("add `+scan`", error)
 
     async def test_documented_acl_is_enough_for_the_store(self):
         findings = await self.check_user(ACL, STORE)
@@ -94,7 +93,6 @@ class CheckTests(RedisTestCase):
         trials = [
             *requirements.LAST_SEEN,
             *requirements.HISTORIES,
-            *requirements.LISTING_HISTORIES,
             *requirements.WAIT_REPLICAS,
             *requirements.WAIT_AOF,
             *requirements.STORE,
