@@ -1,7 +1,8 @@
 """Opens data directories that earlier revisions wrote, and checks through real nodes that nothing is missing.
 
 ``relay/test/tools/make_format.py`` wrote the fixtures in ``relay/test/data``: ``formatN`` with version 0.N up
-to 0.8, and then with 1.0.0rc1, 1.0.0 and 1.1.0. Never regenerate them; add a new fixture when the format changes.
+to 0.8, and then with 1.0.0rc1, 1.0.0, 1.1.0 and 2.0.0. Never regenerate them; add a new fixture when the format
+changes.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from relay.test.tools.make_format import (
     PASSWORD,
     Written,
     add_secure_listener,
+    allow_device_procedure,
     families,
     meet,
     relay,
@@ -546,3 +548,53 @@ class Format11RedisStoreTests(Format10RedisStoreTests):
     """All state in Redis, written by version 1.1.0."""
 
     record = DATA / "format11" / "redis_store.json"
+
+
+class DeviceProcedureListener:
+    """Starts the nodes with the listener setting that a stored device's procedure needs."""
+
+    def start_nodes(self, *nodes):
+        allow_device_procedure(nodes)
+        super().start_nodes(*nodes)
+
+
+# These classes extend those of format 9, because formats 10 and 11 have a document that was read as YAML 1.1.
+class Format12NodeTests(DeviceProcedureListener, Format9NodeTests):
+    """A node without a cluster, written by version 2.0.0."""
+
+    archive = DATA / "format12" / "node.tar.xz"
+    record = DATA / "format12" / "written.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_membership()
+        await self.check_data_since_2_0()
+        self.check_unfinished_upload()
+
+
+class Format12ClusterTests(DeviceProcedureListener, Format9ClusterTests):
+    """A cluster of three nodes, written by version 2.0.0."""
+
+    archive = DATA / "format12" / "cluster.tar.xz"
+    record = DATA / "format12" / "cluster.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_data_since_2_0()
+        self.check_unfinished_upload()
+
+
+class Format12RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 2.0.0."""
+
+    record = DATA / "format12" / "redis.json"
+
+
+class Format12RedisStoreTests(DeviceProcedureListener, Format9RedisStoreTests):
+    """All state in Redis, written by version 2.0.0."""
+
+    record = DATA / "format12" / "redis_store.json"
+
+    async def check_state(self):
+        await super().check_state()
+        await self.check_data_since_2_0()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import json
 import re
 from collections.abc import Awaitable, Callable
@@ -20,16 +21,20 @@ from relay.client import aio
 from relay.client.api import Client
 from relay.client.files.receiving import Receiver
 from relay.config.proxy import Table
-from relay.errors import Conflict, Unauthenticated
+from relay.dialects.mqtt import codec
+from relay.dialects.wamp.codes import SUBSCRIBE, SUBSCRIBED
+from relay.errors import Conflict, Denied, NoProvider, Unauthenticated
 from relay.keys.kv.internal_keys import is_internal
-from relay.test.support.fixtures.mqtt import ack, publish, subscribe
+from relay.test.support.fixtures.mqtt import V5, ack, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK
+from relay.test.support.fixtures.wamp_socket import MsgPackWampSocket
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.make_format import (
     BEGINNING,
     CANCEL_KEY,
     FILE_CONTENT,
+    LARGE_ARGS,
     LATER_S,
     LOGOUT_TIME,
     PASSWORD,
@@ -39,7 +44,9 @@ from relay.test.tools.make_format import (
     families,
     mqtt,
     place,
+    pump_client,
     relay,
+    request_file,
     start,
     token,
 )
@@ -385,3 +392,108 @@ class StoredDataCase(SynchronousTestCase):
         async with await aio.connect(self.nodes[0].tcp, token=token("valid", "member")) as member:
             published = await member.publish("team", "hello")
         self.assertEqual(published.reached, 1)
+
+    async def check_data_since_2_0(self):
+        """Check the kinds of data that 2.0 has added or changed, except those in a node's directory of files."""
+        await self.check_yaml_1_2_document()
+        await self.check_removal_from_channel()
+        await self.check_revoked_realm()
+        await self.check_journaled_publications()
+        self.check_shared_subscription()
+        await self.check_device_procedure()
+        self.check_large_originals()
+        await self.check_private_attribute()
+        await self.check_last_run()
+
+    async def check_yaml_1_2_document(self):
+        """A document keeps the value that YAML 1.2 gave it when it was stored."""
+        async with await aio.connect(self.nodes[0].tcp, user="ops", password=PASSWORD) as ops:
+            document = await ops.config.get("hours", dict[str, object])
+        self.assertEqual(document.value, {"open": "no"})
+
+    async def check_removal_from_channel(self):
+        """A user's removal from a channel still refuses the earlier subscription tokens, and only those."""
+        async with await aio.connect(self.nodes[-1].tcp, token=token("valid", "removed")) as removed:
+            with self.assertRaises(Denied):
+                await removed.subscribe("board", token=token("old", "removed", BEGINNING - 600, channel="board"))
+            await removed.subscribe("board", token=token("new", "removed", self.after_revocations, channel="board"))
+
+    async def check_revoked_realm(self):
+        """The revocation of all tokens of a realm still refuses the earlier ones, and only those."""
+        url = self.nodes[-1].tcp
+        earlier = token("old", issued_at=BEGINNING - 600, realm="restored")
+        later = token("new", issued_at=self.after_revocations, realm="restored")
+        with self.assertRaises(Unauthenticated):
+            await aio.connect(url, token=earlier, realm="restored")
+        async with await aio.connect(url, token=later, realm="restored") as tom:
+            self.assertEqual(tom.welcome.user, "tom")
+
+    async def check_journaled_publications(self):
+        """A stored session gets each publication that is meant for it once. The history has the unrestricted one."""
+        async with await aio.connect(self.nodes[0].tcp, user="bob", password=PASSWORD) as bob:
+            self.assertEqual([event.value for event in (await bob.history("ledger.cash")).events], ["for all"])
+            with mqtt(self.nodes[-1], "auditor", clean=False) as auditor:
+                await bob.publish("ledger.cash", "new")
+                payloads = [auditor.receive().payload for _ in range(3)]
+        self.assertEqual(payloads, [b'"for all"', b'"for ann"', b"new"])  # WAMP's texts arrive as JSON.
+
+    def check_shared_subscription(self):
+        """The member of a shared subscription gets the message that was waiting for it."""
+        with mqtt(self.nodes[-1], "crew-member", clean=False) as member:
+            task = member.receive()
+        self.assertEqual((task.topic, task.payload, task.qos), ("tasks/1", b"sweep", 1))
+
+    async def check_device_procedure(self):
+        """A device that continues its session provides its procedure, without subscribing again."""
+
+        async def call(client):
+            while True:  # The device may get its CONNACK before it has the name again.
+                with contextlib.suppress(NoProvider):
+                    return await client.pull("pump.blink")
+                await asyncio.sleep(0.1)
+
+        def answer(pump):
+            request = pump.receive()
+            properties = {codec.CORRELATION: request.properties[codec.CORRELATION]}
+            pump.send(publish(request.properties[codec.RESPONSE_TOPIC], b"done", level=V5, properties=properties))
+
+        node = self.nodes[-1]
+        async with await aio.connect(node.tcp, user="bob", password=PASSWORD) as bob:
+            with pump_client(node) as pump:
+                reply, _ = await asyncio.gather(call(bob), asyncio.to_thread(answer, pump))
+        self.assertEqual(reply.value, "done")
+
+    def check_large_originals(self):
+        """A large MessagePack payload keeps the values that JSON would change, in a history and as a last value."""
+        with contextlib.closing(MsgPackWampSocket(self.nodes[-1].stream, WAIT_S)) as subscriber:
+            subscriber.with_ticket("bob", PASSWORD)
+            for channel in ("rooms.plans", "plans"):
+                self.assertEqual(subscriber.ask(SUBSCRIBE, {"get_retained": True}, channel)[0], SUBSCRIBED)
+                self.assertEqual(subscriber.receive()[-1], LARGE_ARGS)
+
+    async def check_private_attribute(self):
+        """A checkpointed room still has the private attribute of its state."""
+        async with await aio.connect(self.nodes[0].tcp, user="dan", password=PASSWORD) as dan:
+            while not await dan.rooms.list("cards.*"):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            room = await dan.rooms.join(self.written["card_room"])
+            self.assertEqual(await room.ask("top_card"), "queen")
+
+    async def check_last_run(self):
+        """A schedule's run is not repeated. Each node has enqueued it again at its start, and the store has refused."""
+        async with await aio.connect(self.nodes[0].tcp, user="bob", password=PASSWORD) as bob:
+            jobs = (await bob.queue("greetings", "peek"))["messages"]
+        self.assertEqual(jobs, self.written["scheduled_jobs"])
+
+    def check_unfinished_upload(self):
+        """An upload whose length was deferred continues where it stopped."""
+        node = self.nodes[0]
+        path = self.written["upload"]
+        headers, _ = request_file(node, "HEAD", path, {})
+        self.assertEqual((headers["Upload-Offset"], headers["Upload-Defer-Length"]), (str(len(FILE_CONTENT)), "1"))
+
+        whole = FILE_CONTENT + b"end"
+        position = {"Upload-Offset": headers["Upload-Offset"], "Upload-Length": str(len(whole))}
+        request_file(node, "PATCH", path, position, b"end")
+        _, content = request_file(node, "GET", path, {})
+        self.assertEqual(content, whole)

@@ -30,6 +30,7 @@ import time
 import urllib.request
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from email.message import Message
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
@@ -44,7 +45,7 @@ from relay.dialects.mqtt import codec
 from relay.dialects.wamp.codes import PUBLISH, PUBLISHED
 from relay.test.support.fixtures.mqtt import V3, V5, ack, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK, MqttSocket
-from relay.test.support.fixtures.wamp_socket import WampSocket
+from relay.test.support.fixtures.wamp_socket import MsgPackWampSocket, WampSocket
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
@@ -71,6 +72,27 @@ class Tally(Room):
     def created(self):
         self.state = {"points": 17}
 """
+CARD_GAME = """
+from pydantic import BaseModel
+
+from relay.rooms import Room, checkpointed
+
+class Deck(BaseModel):
+    _top_card: str = ""
+
+@checkpointed(every_s=1)
+class Cards(Room):
+    pattern = "cards.*"
+    hold_s = 3600
+    state: Deck
+
+    def created(self):
+        self.state = Deck()
+        self.state._top_card = "queen"
+
+    def asked(self, member, name, value):
+        return self.state._top_card
+"""
 DAY_S = 86_400
 LATER_S = 20 * DAY_S
 """The time after ``BEGINNING`` at which the scheduled message is due."""
@@ -82,6 +104,9 @@ CANCEL_KEY = "the key that cancels a stored job"
 HOURS = "open: no"
 """A document that YAML 1.1 and 1.2 read differently."""
 FILE_CONTENT = bytes(range(256)) * 4
+LARGE_ARGS = [{1: "x" * 8192}]
+"""WAMP arguments with a key that JSON cannot represent. They are too large to be stored as metadata."""
+UPLOAD_MEDIA_TYPE = "application/offset+octet-stream"
 CLUSTER = {"name": "kept", "secret": "the secret of the stored cluster", "keys": {"election_ttl_s": 3600}}
 RAFT_GROUPS = 4
 """One group for the keys, and three for histories, queues and sessions."""
@@ -89,7 +114,7 @@ Written = dict[str, Any]
 
 
 def configuration(webhook: int, password: str) -> Written:
-    """Return settings that make the node store everything it can."""
+    """Return the settings for ``first_run`` and ``crash``. ``test_upgraded_sites`` gives them to the last release."""
     history = {"kind": "durable"}
     operator = {
         "call": ["$admin.**", "$raft.**", "$keys.orders.**", "$config.**"],
@@ -132,6 +157,24 @@ def configuration(webhook: int, password: str) -> Written:
                 "retry_s_max": 1,
             }
         ],
+    }
+
+
+def with_settings_for_2_0(config: Written, password: str) -> Written:
+    """Return ``config`` with the settings that ``data_since_2_0`` and ``second_run`` need."""
+    warden = {
+        "name": "warden",
+        "password_scrypt": password,
+        "realm": "restored",
+        "permissions": {"call": ["$admin.**"]},
+    }
+    # This run is due as the nodes restart, a minute after BEGINNING.
+    new_year = {"name": "new-year", "cron": "1 0 1 1 *", "queue": "greetings"}
+    return config | {
+        "auth": config["auth"] | {"static": [*config["auth"]["static"], warden]},
+        "channels": [*config["channels"], {"pattern": "ledger.*", "history": {"kind": "durable"}}],
+        "rooms": config["rooms"] | {"classes": [*config["rooms"]["classes"], "stored_card_game:Cards"]},
+        "schedules": [*config["schedules"], new_year],
     }
 
 
@@ -283,11 +326,10 @@ def restricted_last_value(node: NodeProcess) -> None:
         assert publisher.ask(PUBLISH, options, "salary", [17])[0] == PUBLISHED
 
 
-def token(token_id: str, user: str = "tom", issued_at: float = BEGINNING) -> str:
+def token(token_id: str, user: str = "tom", issued_at: float = BEGINNING, **claims: str) -> str:
     """Return a token. It expires in 2286, because PyJWT reads the real clock."""
-    return jwt.encode(
-        {"sub": user, "jti": token_id, "iat": issued_at, "exp": 10**10}, jwt.Key.load(JWT_SECRET, "HS256")
-    )
+    payload = {"sub": user, "jti": token_id, "iat": issued_at, "exp": 10**10, **claims}
+    return jwt.encode(payload, jwt.Key.load(JWT_SECRET, "HS256"))
 
 
 async def operations(node: NodeProcess) -> Written:
@@ -302,11 +344,79 @@ async def operations(node: NodeProcess) -> Written:
         return {"proxy": (await ops.pull("$admin.proxy.get", {})).value}
 
 
+async def revoke_channel_and_realm(node: NodeProcess) -> None:
+    """Revoke a user's subscription tokens for one channel, and all tokens of a realm."""
+    async with await aio.connect(node.tcp, user="ops", password=PASSWORD) as ops:
+        await ops.pull("$admin.channel.remove", {"user": "removed", "channel": "board"})
+    async with await aio.connect(node.tcp, user="warden", password=PASSWORD, realm="restored") as warden:
+        await warden.pull("$admin.token.revoke", {"everybody": True})
+
+
+def journaled_publications(subscriber_node: NodeProcess, publisher_node: NodeProcess) -> None:
+    """Leave an MQTT session with a publication that a history has too, and one that is only for the session's user."""
+    with mqtt(subscriber_node, "auditor", clean=False) as auditor:
+        assert auditor.request(subscribe(1, "ledger/+", options=1)) == (SUBACK, 1, 1)
+        auditor.disconnect()
+    with contextlib.closing(WampSocket(publisher_node.stream, timeout_s=60)) as publisher:
+        publisher.with_ticket("bob", PASSWORD)
+        assert publisher.ask(PUBLISH, {"acknowledge": True}, "ledger.cash", ["for all"])[0] == PUBLISHED
+        for user in ("dan", "ann"):
+            options = {"acknowledge": True, "eligible_authid": [user]}
+            assert publisher.ask(PUBLISH, options, "ledger.cash", [f"for {user}"])[0] == PUBLISHED
+
+
+def shared_subscription(member_node: NodeProcess, publisher_node: NodeProcess) -> None:
+    """Leave a message for a shared subscription whose only member is away. A cluster and Redis keep it in a queue."""
+    with mqtt(member_node, "crew-member", clean=False) as member:
+        assert member.request(subscribe(1, "$share/crew/tasks/#", options=1)) == (SUBACK, 1, 1)
+        member.disconnect()
+    with mqtt(publisher_node, "dispatcher") as dispatcher:
+        assert dispatcher.request(publish("tasks/1", b"sweep", 1, 1))[0] == PUBACK
+        dispatcher.disconnect()
+
+
+def pump_client(node: NodeProcess) -> MqttSocket:
+    """Connect the MQTT 5 device that provides a procedure."""
+    return mqtt(node, "pump", V5, clean=False, properties={codec.SESSION_EXPIRY: DAY_S})
+
+
+def device_procedure(node: NodeProcess) -> None:
+    """Leave an MQTT session that provides a procedure."""
+    with pump_client(node) as pump:
+        assert pump.request(subscribe(1, "pump/blink", level=V5)) == (SUBACK, 1, 0)
+        pump.disconnect()
+
+
+def large_originals(node: NodeProcess) -> None:
+    """Retain ``LARGE_ARGS``, sent as MessagePack, in a channel with a history and in one without."""
+    with contextlib.closing(MsgPackWampSocket(node.stream, timeout_s=60)) as publisher:
+        publisher.with_ticket("ann", PASSWORD)
+        for channel in ("rooms.plans", "plans"):
+            assert publisher.ask(PUBLISH, {"retain": True, "acknowledge": True}, channel, LARGE_ARGS)[0] == PUBLISHED
+
+
+def request_file(
+    node: NodeProcess, method: str, path: str, headers: dict[str, str], body: bytes | None = None
+) -> tuple[Message, bytes]:
+    """Send a request to the file store as the user tom, and return the response's headers and body."""
+    common = {"Authorization": f"Bearer {token('valid')}", "Tus-Resumable": "1.0.0", "Content-Type": UPLOAD_MEDIA_TYPE}
+    request = urllib.request.Request(node.page + path, body, common | headers, method=method)
+    with urllib.request.urlopen(request, timeout=60) as response:
+        return response.headers, response.read()
+
+
+def unfinished_upload(node: NodeProcess) -> str:
+    """Upload ``FILE_CONTENT`` as the start of a file whose length is deferred, and return the file's path."""
+    headers, _ = request_file(node, "POST", "files", {"Upload-Defer-Length": "1"}, FILE_CONTENT)
+    return headers["Location"]
+
+
 def start(nodes: Sequence[NodeProcess], unix_s: float) -> None:
     """Start the nodes together, with their clocks set to ``unix_s``."""
     for node in nodes:
         (node.folder / "sitecustomize.py").write_text(CLOCK.format(unix_s))
         (node.folder / "stored_game.py").write_text(GAME)
+        (node.folder / "stored_card_game.py").write_text(CARD_GAME)
     with ThreadPoolExecutor() as pool:
         list(pool.map(NodeProcess.start, nodes))
 
@@ -319,8 +429,28 @@ def add_secure_listener(node: NodeProcess) -> int:
     return port
 
 
+def allow_device_procedure(nodes: Sequence[NodeProcess]) -> None:
+    """Let an MQTT device provide ``pump.blink`` on the nodes' stream listeners."""
+    for node in nodes:
+        [listener] = [each for each in node.config["listeners"] if each["name"] == "stream"]
+        listener["mqtt"] = {"device_procedures": ["pump.blink"]}
+
+
+def data_since_2_0(first: NodeProcess, last: NodeProcess) -> Written:
+    """Store the kinds of data that 2.0 has added or changed.
+
+    Call this before ``first_run``, which records a cluster's revision.
+    """
+    asyncio.run(revoke_channel_and_realm(first))
+    journaled_publications(first, last)
+    shared_subscription(first, last)
+    device_procedure(first)
+    large_originals(first)
+    return {"upload": unfinished_upload(first)}
+
+
 async def first_run(first: NodeProcess, last: NodeProcess) -> Written:
-    """Store everything that precedes the graceful stop. Without a cluster, both arguments are the same node."""
+    """Store the other data that precedes the graceful stop. Without a cluster, both arguments are the same node."""
     async with await aio.connect(first.tcp, user="ann", password=PASSWORD) as ann:
         found = {"node": ann.welcome.node, "channels": await channels(ann)}
         found["grouped_key"] = await key_group_and_document(first)
@@ -360,6 +490,16 @@ async def crash(nodes: Sequence[NodeProcess]) -> Written:
         for node in nodes:
             node.stop()
     return {"held": held.offset, "last": last, "last_seen": online.last_seen, "packet_id": packet_id, "room": room.name}
+
+
+async def second_run(nodes: Sequence[NodeProcess]) -> Written:
+    """Wait for a schedule's run, open a room whose state has a private attribute, and then ``crash``."""
+    bob = await aio.connect(nodes[0].tcp, user="bob", password=PASSWORD)
+    async with asyncio.timeout(60):
+        while not (jobs := (await bob.queue("greetings", "peek"))["messages"]):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+    room = await bob.rooms.create("cards.*")
+    return {"scheduled_jobs": jobs, "card_room": room.name} | await crash(nodes)
 
 
 class Refusing(BaseHTTPRequestHandler):
@@ -415,13 +555,15 @@ def write_node(checkout: str, config: Written, archive: Path) -> Written:
     """Write the data of a node without a cluster to ``archive``, and return what was stored."""
     with contextlib.closing(NodeProcess(config)) as node:
         sealed = add_secure_listener(node)
+        allow_device_procedure([node])
         use_sources([node], checkout)
         start([node], BEGINNING)
-        found = asyncio.run(first_run(node, node))
+        found = data_since_2_0(node, node)
+        found |= asyncio.run(first_run(node, node))
         meet(sealed, node.folder, PYTHONPATH=checkout)
         found |= {"config": config, "sealed": sealed, "metrics": families(node)}
         restart([node])
-        found |= asyncio.run(crash([node]))
+        found |= asyncio.run(second_run([node]))
         data = str(node.folder / "data")
         pack(archive, {"data": node.folder / "data", "relay": node.folder / "relay"})
         return found | {
@@ -436,14 +578,16 @@ def write_cluster(checkout: str, config: Written, archive: Path) -> Written:
     config = config | {"cluster": CLUSTER}
     with contextlib.closing(ClusterProcesses(3, **config)) as processes:
         nodes = list(processes.nodes.values())
+        allow_device_procedure(nodes)
         use_sources(nodes, checkout)
         start(nodes, BEGINNING)
         wait_for_leaders(nodes)
-        found = asyncio.run(first_run(nodes[0], nodes[-1]))
+        found = data_since_2_0(nodes[0], nodes[-1])
+        found |= asyncio.run(first_run(nodes[0], nodes[-1]))
         found |= {"config": config, "metrics": families(nodes[0])}
         restart(nodes)
         wait_for_leaders(nodes)
-        found |= asyncio.run(crash(nodes))
+        found |= asyncio.run(second_run(nodes))
         pack(archive, {f"n{number}": node.folder / "data" for number, node in processes.nodes.items()})
         return found
 
@@ -475,6 +619,8 @@ def write_redis(checkout: str) -> Written:
         use_sources([node], checkout)
         start([node], BEGINNING)
         positions = asyncio.run(publish_all(node))
+        # A node records the kind of Redis in the background, and can be ready before that.
+        node.wait_until(lambda: redis.call("KEYS", "*{layout}:state"))
         node.stop()
         return {"config": config, "channels": positions, "keys": dump_keys(redis)}
 
@@ -486,12 +632,14 @@ def write_redis_store(checkout: str, config: Written) -> Written:
         contextlib.closing(start_redis()) as redis,
         contextlib.closing(NodeProcess(config | {"redis": {"address": redis.address}})) as node,
     ):
+        allow_device_procedure([node])
         use_sources([node], checkout)
         start([node], BEGINNING)
-        found = asyncio.run(first_run(node, node))
+        found = data_since_2_0(node, node)
+        found |= asyncio.run(first_run(node, node))
         found |= {"config": config, "metrics": families(node)}
         restart([node])
-        found |= asyncio.run(crash([node]))
+        found |= asyncio.run(second_run([node]))
         return found | {"keys": dump_keys(redis)}
 
 
@@ -526,7 +674,7 @@ def main(checkout: str, directory: Path) -> None:
     directory.mkdir(exist_ok=True)
     with HTTPServer(("127.0.0.1", 0), Refusing) as receiver:
         Thread(target=receiver.serve_forever, daemon=True).start()
-        config = configuration(receiver.server_port, password)
+        config = with_settings_for_2_0(configuration(receiver.server_port, password), password)
         for write, name, record in ((write_node, "node", "written"), (write_cluster, "cluster", "cluster")):
             found = write(checkout, config, directory / f"{name}.tar.xz")
             (directory / f"{record}.json").write_text(json.dumps(found, indent=1, ensure_ascii=False) + "\n", "utf-8")
