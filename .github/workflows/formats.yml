@@ -1,4 +1,4 @@
-# CI opens only the oldest and the newest stored formats. This opens all of them when the code that reads them changes.
+# CI opens only the oldest stored format and that of 1.1. This opens all of them when the code that reads them changes.
 name: Stored formats
 
 on:
@@ -7,15 +7,21 @@ on:
     paths: &readers
       - relay/cluster/**
       - relay/core/auth/**
+      - relay/core/channels/group_*.py
+      - relay/core/journal/**
       - relay/core/last_values/**
       - relay/core/queues/**
+      - relay/core/rooms/**
       - relay/core/sessions/**
+      - relay/interfaces/last_runs.py
       - relay/interfaces/slot_commands.py
       - relay/keys/**
+      - relay/nat/files/store.py
       - relay/node/**
       - relay/redis/**
       - relay/store/**
       - relay/test/data/format*/**
+      - relay/wire/_originals.py
   pull_request:
     paths: *readers
 

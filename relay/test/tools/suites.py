@@ -148,10 +148,13 @@ WEEKLY_MODULES = {
 """The modules that are too costly for every change, each with its reason. None may guard an everyday path."""
 WEEKLY_PARTS = frozenset(
     (
-        # Formats between the oldest and that of 1.1. `.github/workflows/formats.yml` runs them when a store changes.
+        # Formats between the oldest and that of 1.1, from which sites upgrade. Those two stay in every run of CI.
+        # `.github/workflows/formats.yml` runs all formats when a store changes.
         *(f"test_data_formats.Format{number}{kind}Tests" for number in range(2, 11) for kind in ("Node", "Cluster")),
         *(f"test_data_formats.Format{number}RedisTests" for number in range(3, 11)),
         *(f"test_data_formats.Format{number}RedisStoreTests" for number in range(4, 11)),
+        # The format of 2.0, which no release has had to migrate yet. That workflow runs it too.
+        *(f"test_data_formats.Format12{kind}Tests" for kind in ("Node", "Cluster", "Redis", "RedisStore")),
         # Triggers on the oldest and the newest PostgreSQL, from conda-forge:
         *(
             f"test_outbox_triggers.{version}{subject}Tests"
