@@ -126,6 +126,9 @@ class DialectScheduler(Protocol):
     def tell(self, message: Message) -> None:
         """Pass ``message`` to the core in the next reactor iteration, as if the client had sent it."""
 
+    def tell_in_turn(self, message: Message) -> None:
+        """Like ``tell``, for a costly request. Those of all clients share a slice of each reactor iteration."""
+
     def after(self, delay_s: float, function: Callable[[], object]) -> None:
         """Call ``function`` after ``delay_s`` seconds."""
 

@@ -63,7 +63,6 @@ class EncodedMessage(SharedEncoding):
     """An outgoing message for all clients of one serializer.
 
     Attributes:
-        tail: The serialized args and kwargs.
         passthru_options: The passthru options that describe an opaque payload. Empty for an ordinary one.
     """
 
@@ -80,9 +79,18 @@ class EncodedMessage(SharedEncoding):
         )
         if kind == kinds.EVENT and not self.passthru_options and not message.flags & kinds.RETAINED:
             self.name = message.name
-        self.tail = (
-            serializers.NO_TAIL if kind < kinds.PUSH or kind == kinds.ERROR else self._serialize_payload(message)
-        )
+        if kind < kinds.PUSH or kind == kinds.ERROR:
+            self.tail = serializers.NO_TAIL
+        elif kind != kinds.REPLY or not _is_history_entry(message):
+            self.tail = self._serialize_payload(message)
+
+    @cached_property
+    def tail(self) -> serializers.Tail:
+        """The serialized args and kwargs. They are set in advance, so that a payload that cannot be sent fails early.
+
+        Only a history's entries lack them, because ``get_events`` converts those together with their details.
+        """
+        return self._serialize_payload(self.message)
 
     @property
     def publication(self) -> int:
@@ -115,7 +123,7 @@ class EncodedMessage(SharedEncoding):
 
     def _serialize_payload(self, message: Message) -> serializers.Tail:
         original = None
-        if message.fields is not None and self.serializer is not serializers.JSON and not _is_history_entry(message):
+        if message.fields is not None and self.serializer is not serializers.JSON:
             original = originals.tail_of(self.serializer, message)
         return original or serializers.tail_of(self.serializer, message, BARE in self.passthru_options)
 
@@ -138,5 +146,5 @@ class EncodedMessage(SharedEncoding):
 
 
 def _is_history_entry(message: Message) -> bool:
-    """Return whether ``message`` is a part of a result of ``get_events``, which uses no original payloads."""
-    return message.kind == kinds.REPLY and bool(message.flags & kinds.MORE and message.get(kinds.OFFSET))
+    """Return whether a reply is a part of a result of ``get_events``."""
+    return bool(message.flags & kinds.MORE and message.get(kinds.OFFSET))

@@ -123,6 +123,11 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         if self._scheduler is not None:
             self._scheduler.tell(message)
 
+    def tell_core_in_turn(self, message: Message) -> None:
+        """Pass a costly request to the core, once the earlier ones of all clients have had their turn."""
+        if self._scheduler is not None:
+            self._scheduler.tell_in_turn(message)
+
     def closed(self) -> None:
         """Break the reference cycles with the connection and the parts."""
         self._scheduler = None
@@ -473,15 +478,10 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         return encoded.autobahn_python_error if self._is_autobahn_python else ""
 
     def result_decoding_error(self, result: object) -> str:
-        """Return why a RESULT with the argument ``result`` cannot be encoded or would disconnect the client, or ""."""
-        # CBOR's encoder limits the depth, so a payload that it accepts alone can be too deep inside a result.
-        if not self._is_autobahn_python and self.serializer is not serializers.CBOR:
+        """Return why a RESULT with the argument ``result`` would disconnect the client, or ""."""
+        if not self._is_autobahn_python:
             return ""
-        try:
-            tail = self.serializer.tail((msgspec.json.encode([result]), b""))
-        except BadBody as error:
-            return str(error)
-        return self._find_decoding_error(self.serializer.write((codes.RESULT, 1, {}), tail))
+        return self._find_decoding_error(self.serializer.write((codes.RESULT, 1, {}, [result])))
 
     def _find_decoding_error(self, data: bytes) -> str:
         reason = find_decoding_error(self.serializer, data) if self._is_autobahn_python else ""

@@ -67,6 +67,9 @@ class Serializer(Protocol):
     def tail(self, parts: payload.Parts) -> Tail:
         """Convert JSON args and kwargs to this format. Raises ``BadBody`` if it cannot represent them."""
 
+    def prepare(self, text: bytes) -> Raw:
+        """Convert a JSON value, so that ``write`` only has to copy it. Raises ``BadBody`` as ``tail`` does."""
+
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a complete message from its leading elements and its tail."""
 
@@ -132,6 +135,9 @@ class JsonSerializer:
         if kwargs:
             return 2, b",%b,%b" % (args or b"[]", kwargs)
         return (1, b"," + args) if args else NO_TAIL
+
+    def prepare(self, text: bytes) -> Raw:
+        return Raw(text)
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         return b"".join((msgspec.json.encode(elements)[:-1], tail[1], b"]"))
@@ -249,6 +255,10 @@ class MsgPackSerializer:
         except FAULTS as error:
             raise BadBody(f"the body cannot be represented in this WAMP serializer: {describe_fault(error)}") from None
 
+    def prepare(self, text: bytes) -> Raw:
+        _, data = self.tail((text, b""))
+        return Raw(data)
+
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a message. An array of up to 15 elements starts with 0x90 plus its length."""
         tail_count, tail_bytes = tail
@@ -321,7 +331,12 @@ class CborSerializer(MsgPackSerializer):
 
     def encode(self, value: object) -> bytes:
         """Encode a single value."""
-        return bytes(cbor2.dumps(value))
+        return bytes(cbor2.dumps(value, default=_write_prepared))
+
+
+def _write_prepared(encoder: cbor2.CBOREncoder, value: Raw) -> None:
+    """Copy a value that ``prepare`` has returned. No other type is unknown to the encoder."""
+    encoder.write(bytes(value))
 
 
 MSGPACK: Final = MsgPackSerializer()

@@ -93,6 +93,7 @@ class EventHistoryResult(msgspec.Struct):
 
     Attributes:
         bound_ids: The publication IDs that must be from the history's current epoch.
+        collected: The events, each already in the client's format, so that no step converts more than one page.
         collected_bytes: The size of the payloads in ``collected``.
         last_offset: The offset of the last event that was collected.
         is_over_limit: Whether an event was left out because of ``limit``.
@@ -109,7 +110,7 @@ class EventHistoryResult(msgspec.Struct):
     is_newest_first: bool
     channel: str
     options: HistoryOptions
-    collected: list[Any] = msgspec.field(default_factory=list)
+    collected: list[Raw] = msgspec.field(default_factory=list)
     collected_bytes: int = 0
     pages: int = 1
     last_offset: int = 0
@@ -280,14 +281,23 @@ class SessionProcedures:
                 "kwargs": Raw(kwargs or b"{}"),
             }
 
-        # The entry is checked at the depth that it will have in the result.
-        reason = self.wamp.result_decoding_error({"events": [entry]} if events.is_paged else [entry])
-        if reason:
+        try:
+            prepared = self._prepare_entry(entry, events.is_paged)
+        except BadBody as error:
             text = f"a stored event of {events.channel!r} was not sent to a client that is unable to receive it"
-            self.wamp.setting.warn("wamp event", f"{text}: {reason}")
+            self.wamp.setting.warn("wamp event", f"{text}: {error}")
             return
-        events.collected.append(entry)
+        events.collected.append(prepared)
         events.collected_bytes += len(message.body)
+
+    def _prepare_entry(self, entry: dict[str, Any], is_paged: bool) -> Raw:
+        """Convert an event to the client's format. Raises ``BadBody`` if the client is unable to receive it."""
+        prepared = self.wamp.serializer.prepare(msgspec.json.encode(entry))
+        # The entry is checked at the depth that it will have in the result.
+        reason = self.wamp.result_decoding_error({"events": [prepared]} if is_paged else [prepared])
+        if reason:
+            raise BadBody(reason)
+        return prepared
 
     def _send_events(self, events: EventHistoryResult, end: HistoryEnd) -> None:
         for bound_id in events.bound_ids:
@@ -305,13 +315,8 @@ class SessionProcedures:
             return
 
         result = {"events": events.collected, "next": _next_id(events, end)} if events.is_paged else events.collected
-        text = msgspec.json.encode([result])
-        try:
-            tail = self.wamp.serializer.tail((text, b""))
-            if not self.wamp.write(self.wamp.serializer.write((codes.RESULT, events.request, {}), tail)):
-                self.wamp.refuse_oversized(Call, events.request)
-        except BadBody as error:
-            self.wamp.refuse(Call, events.request, errors.URIS[error.code], str(error))
+        if not self.wamp.write(self.wamp.serializer.write((codes.RESULT, events.request, {}, [result]))):
+            self.wamp.refuse_oversized(Call, events.request)
 
     def _read_next_page(self, events: EventHistoryResult, end: HistoryEnd) -> None:
         if events.pages >= PAGES_MAX or events.collected_bytes > self.wamp.setting.limits.frame_bytes_max:
@@ -323,7 +328,7 @@ class SessionProcedures:
         events.bound_ids = (_publication_id(end, end.next),)  # The next page must be from the same epoch.
         position = {"before" if events.is_newest_first else "after": end.next}
         events.options = msgspec.structs.replace(events.options, limit=SCAN_MAX, **position)
-        self.wamp.tell_core(self._request_history(events))
+        self.wamp.tell_core_in_turn(self._request_history(events))
 
     def _describe_as_crossbar(self, topic: str, encoded: EncodedMessage, parts: payload.Parts) -> dict[str, Any]:
         """Describe a stored event. Unlike Crossbar, this names its publisher only if subscribers were told it too."""

@@ -56,12 +56,13 @@ class ConversionCostTests(SynchronousTestCase):
         event = msgspec.structs.replace(receive(MSGPACK, UNUSUAL), body=b'{"args":[1,2],"kwargs":{}}')
         self.assertIsNone(originals.tail_of(MSGPACK, event))
 
-    def test_original_of_a_history_entry_is_not_verified(self):
+    def test_history_entry_is_not_converted_in_advance(self):
         entry = receive(CBOR, UNUSUAL + [b""] * COUNT)
         entry.kind = kinds.REPLY
         entry.flags = kinds.MORE
         entry.fields[kinds.OFFSET] = 1
         self.patch(originals, "tail_of", lambda *args: self.fail("get_events does not use the original"))
+        self.patch(CBOR, "tail", lambda parts: self.fail("get_events converts the entry itself"))
         CborMessage(entry)
 
     def test_tiny_tags_are_not_interpreted_one_by_one(self):
@@ -71,3 +72,10 @@ class ConversionCostTests(SynchronousTestCase):
         event = receive(CBOR, [cbor2.CBORTag(0, number) for number in range(COUNT)] + [cbor2.CBORTag(1, 1)] * COUNT)
         self.assertEqual(msgspec.json.decode(event.body)["args"], [*range(COUNT), *["1970-01-01T00:00:01Z"] * COUNT])
         self.assertLess(len(calls), 5)
+
+    def test_prepared_values_are_written_like_others(self):
+        text = msgspec.json.encode({"args": [1.5, None, "\0YQ=="]})
+        for serializer in (MSGPACK, CBOR):
+            prepared = serializer.prepare(text)
+            expected = serializer.write((1, [{"events": [{"args": [1.5, None, b"a"]}]}]))
+            self.assertEqual(serializer.write((1, [{"events": [prepared]}])), expected)
