@@ -93,9 +93,11 @@ class FilterFreshness:
 
     async def _ask_peers(self, requests: PeerRequests) -> None:
         rows = list(self._new_rows)
+        # A process that is unreachable now is not asked, even if it returns before the others have answered.
+        is_anybody_left_out = self._is_anybody_unreachable()
         try:
             responses = await requests.call_each(requests.peers(), SYNCHRONIZE, None, None)
-            if any(responses) or self._is_anybody_unreachable():
+            if any(responses) or is_anybody_left_out or self._is_anybody_unreachable():
                 await self._hub.wheel.sleep(POLL_S)
                 return
             for row in rows:

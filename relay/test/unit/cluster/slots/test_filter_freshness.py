@@ -61,3 +61,35 @@ class FreshnessTests(StoredSessionCase):
         self.all.partition(2)
         self.all.run(GRACE_S + 1)
         self.assertEqual(carl.reply_to(carl.send(kinds.PUBLISH, "t", b"x")).kind, kinds.REPLY)
+
+    def hold_synchronization(self, node):
+        """Keep a node from confirming that its filters are current, until the returned list is emptied."""
+        core = self.all.cores[node]
+        synchronize = core.hub.shared_tables.synchronize
+        holds = [node]
+
+        async def synchronize_when_released():
+            while holds:
+                await core.hub.wheel.sleep(0.1)
+            await synchronize()
+
+        self.patch(core.hub.shared_tables, "synchronize", synchronize_when_released)
+        return holds
+
+    def test_node_that_returns_while_the_others_are_asked_is_asked_too(self):
+        ann = self.connected(1, "ann", clean=False)
+        self.all.partition(2)
+        self.all.run(GRACE_S + 1)
+        returning = self.hold_synchronization(2)
+        slow = self.hold_synchronization(3)
+        ann.send_raw(subscribe(1, "t", options=1))
+        self.all.run(0.4)  # The question to node 3 must not time out.
+
+        self.all.join(2)
+        self.all.until(lambda: not self.all.cores[1].hub.reachability.count_unreachable())
+        slow.clear()
+        self.all.run(1)
+        self.assertEqual(ann.receive(), [])
+
+        returning.clear()
+        self.assertEqual(self.all.until(ann.receive), [(SUBACK, 1, 1)])
