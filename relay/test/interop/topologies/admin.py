@@ -179,7 +179,11 @@ async def one_job_is_found_cancelled_or_run_anywhere(fleet):
         assert_equal(reply["outcome"], outcome)
     assert_equal((await fleet.a.api("queue.run", queue=queue, offset=advanced))["outcome"], "waiting")
     await assert_receives(values, ["advanced"])
-    assert_equal((await fleet.c.api("queue.jobs", queue=queue))["jobs"], [])
+
+    async def is_empty():
+        return not (await fleet.c.api("queue.jobs", queue=queue))["jobs"]
+
+    await until(is_empty, "the job's acknowledgement")
     assert_equal(column((await fleet.a.api("queue.list", pattern=queue))["queues"], "waiting"), [0])
 
 
