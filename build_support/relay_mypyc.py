@@ -50,11 +50,10 @@ C_FLAGS = [
     "-fvisibility=hidden",
     # Calls of Python's own functions then take one jump instead of two.
     "-fno-plt",
-    # Most of the code calls the interpreter, and this saves a jump each time.
-    "-fno-plt",
     # Nobody can act on a warning about generated code, and mypyc would make it an error.
     "-w",
 ]
+KEEPS_FOR_REUSE = re.compile(r"if \(\w+_free_instance == NULL\) \{")
 
 
 class CompileError(Exception):
@@ -232,8 +231,18 @@ def _run_mypyc(directory: Path) -> list:
     groups = mypyc.construct_groups(sources, False, True, listing["UNIT"])
     c_files, _, runtime_files = mypyc.generate_c(sources, options, groups, files, compiler_options)
 
+    c_files = [[(name, _forbid_reuse(code)) for name, code in group] for group in c_files]
     generated = c_files, [(each.path, each.include_dirs, each.internal) for each in runtime_files]
     return mypyc.mypycify(arguments, opt_level="2", debug_level="0", skip_cgen_input=generated, **settings)
+
+
+def _forbid_reuse(code: str) -> str:
+    """Return the generated ``code`` without the branches that keep a freed closure or generator for the next call.
+
+    mypyc has no option for that. It offers the object before it has cleared the variables, and clearing one can run a
+    finalizer or another thread. A call from there would take the object, and then lose its own variables.
+    """
+    return KEEPS_FOR_REUSE.sub("if (0) {", code)
 
 
 def _compiler_command() -> list[str]:

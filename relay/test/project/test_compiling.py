@@ -29,6 +29,27 @@ SMALL_PACKAGE = {
     "relay/second.py": "from relay.first import double\n\nFOUR = double(2)\n",
     "twisted/plugins/relay_plugin.py": "",
 }
+CLOSURE = """
+from collections.abc import Callable
+
+def enclose(value: object) -> Callable[[], object]:
+    def read() -> object:
+        return value, is_complete
+    is_complete = True
+    return read
+"""
+ENCLOSE_WHILE_FREEING = """
+import relay.second
+
+class Finalized:
+    def __del__(self):
+        closures.append(relay.second.enclose("kept"))
+
+closures = []
+relay.second.enclose(Finalized())
+assert relay.second.__file__.endswith(".so")
+print(closures[0]())
+"""
 FAILING_COMPILER = f"""#!/bin/sh
 case "$*" in *relay/second.c*) exit 1 ;; esac
 exec {sysconfig.get_config_var("CC")} "$@"
@@ -89,6 +110,15 @@ class BuildTests(SynchronousTestCase):
         (self.project / "relay/second.py").write_text("FOUR: str = 4\n")
         self.assertEqual(self.build(), [])
         self.assertIn("relay is not compiled", self.result.stderr)
+
+    def test_closure_that_is_made_while_another_is_freed_keeps_its_variables(self):
+        (self.project / "relay/second.py").write_text(CLOSURE)
+        self.build(RELAY_COMPILE="1")
+        installation = self.project / "installation"
+        shutil.unpack_archive(self.wheel, installation, "zip")
+        command = [sys.executable, "-c", ENCLOSE_WHILE_FREEING]
+        result = subprocess.run(command, cwd=installation, capture_output=True, text=True, timeout=60)
+        self.assertEqual(result.stdout, "('kept', True)\n", result.stderr)
 
     def test_refusal_gives_a_pure_wheel(self):
         self.assertEqual(self.build(RELAY_COMPILE="0"), [])
