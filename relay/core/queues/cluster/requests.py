@@ -48,6 +48,8 @@ SWEEP_S: Final = 1.0
 """Seconds between checks for requests that have exceeded ``ACCEPT_TIMEOUT_S`` or ``RESPONSE_TIMEOUT_S``."""
 OWN_KEY: Final = "\x01"
 """The prefix of generated idempotency keys."""
+SETTLING_KINDS: Final = (kinds.ACK, kinds.NACK, kinds.UNCONSUME)
+"""The requests with which a consumer can say what has become of its messages."""
 NO_LEADER: Final = "no node leads the queue now, for example because Redis or other nodes are down; try again later"
 
 Answered = Callable[[Message], object]
@@ -61,6 +63,7 @@ class RemoteConsumer:
             receives no deliveries.
         was_registered: Whether the consumer has ever been registered with a leader.
         waiting: The consumer's requests, which are buffered until it has registered again.
+        settling: How many of the consumer's requests of ``SETTLING_KINDS`` are unanswered.
         deliveries: The number of messages that the consumer has received.
         held: The messages that the consumer holds. Maps each message number to the value of ``deliveries`` when the
             message arrived. This shows whether a message was redelivered after the consumer sent a nack for it.
@@ -84,6 +87,7 @@ class RemoteConsumer:
         "registering_at_s",
         "renewed_at_s",
         "session",
+        "settling",
         "stopped",
         "waiting",
         "was_registered",
@@ -117,6 +121,7 @@ class RemoteConsumer:
         self.moved = False
         """Whether the session has migrated, so that this node must send nothing more about the consumer."""
         self.stopped = False
+        self.settling = 0
         self.waiting: list[PendingRequest] = []
 
 
@@ -252,6 +257,7 @@ class LeaderRequests:
         self._bytes += size
         if consuming is not None and answered is not discard_response:
             self._pending_by_session[consuming.session] += 1
+            consuming.settling += message.kind in SETTLING_KINDS
         if self._open == 1:
             self._hub.wheel.add(self._sweeps, SWEEP_S)
 
@@ -376,6 +382,7 @@ class LeaderRequests:
             self._sweeps.cancel()
         self._bytes -= len(pending.message.body)
         if pending.consumer is not None and pending.on_response is not discard_response:
+            pending.consumer.settling -= pending.message.kind in SETTLING_KINDS
             session = pending.consumer.session
             self._pending_by_session[session] -= 1
             if not self._pending_by_session[session]:
