@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from relay.core.internode.outbound import count_unreachable
+
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.wire.internode import PresenceQuery
@@ -51,11 +53,12 @@ class SharedQueries[Request]:
         next_requests = self._waiting[query] = []
         send_next = partial(self._send_next, query, next_requests)
         timer = self._hub.wheel.call_later(WAIT_S_MAX, send_next)
+        unasked = count_unreachable(self._hub)  # They may return before the others have answered.
 
         def answered(answers: Answers, unanswered: int) -> None:
             timer.cancel()
             try:
-                self._on_answered(query, requests, answers, unanswered)
+                self._on_answered(query, requests, answers, max(unanswered, unasked))
             finally:
                 send_next()  # It may be answered at once, and its requests must not overtake these.
 

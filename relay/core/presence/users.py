@@ -85,6 +85,7 @@ class UserPresenceTracker:
         lookup = object()
         lookups = self._lookups.setdefault((realm, user), {})
         lookups[lookup] = None
+        unasked = count_unreachable(self._hub)  # They may return before the others have answered.
 
         def on_remote_presence(others: Callable[[], Sequence[UserPresence]], unanswered: int) -> None:
             def on_local_presence(local: UserPresence | errors.RelayError) -> None:
@@ -103,7 +104,7 @@ class UserPresenceTracker:
                         return
                     status = change
 
-                status = replace(status, unsure=max(unanswered, count_unreachable(self._hub)))
+                status = replace(status, unsure=max(unanswered, unasked, count_unreachable(self._hub)))
                 session.send(write(kinds.REPLY, status, message.seq))
 
             self.find(realm, user, on_local_presence)

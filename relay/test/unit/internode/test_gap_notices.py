@@ -266,6 +266,26 @@ class UnsureTests(ClusterCase):
         status = self.reply_in_a_partition(kinds.PRESENCE, "", UserPresence, user="ann")
         self.assertEqual((status.online, status.unsure), (False, 1))
 
+    def test_presence_counts_a_node_that_returns_while_another_is_asked(self):
+        cluster = self.cluster = ReachabilityCluster(nodes=3)
+        self.subscribe("ann", node=1)
+        self.subscribe("cat", node=3)
+        bob = cluster.connect(2, "bob")
+        cluster.partition(1)
+        cluster.settle()
+        cluster.transports[2].held.add(3)
+        members_seq = bob.send(kinds.PRESENCE, "news")
+        status_seq = bob.send(kinds.PRESENCE, "", user="ann")
+        cluster.join(1)
+        cluster.settle(0.2)
+        self.assertEqual(cluster.cores[2].hub.reachability.unreachable_count, 0)
+
+        cluster.transports[2].held.clear()
+        cluster.transports[2].carry(3)
+        cluster.settle()
+        self.assertEqual(read(bob.reply_to(members_seq), Members).unsure, 1)
+        self.assertEqual(read(bob.reply_to(status_seq), UserPresence).unsure, 1)
+
     def test_last_values_are_stale_on_the_side_that_is_cut_off(self):
         self.cluster.cut_off = {2}
         self.assertTrue(self.reply_in_a_partition(kinds.LAST_VALUES, "*", LastValuesEnd).stale)
