@@ -286,6 +286,7 @@ class SessionProcedures:
         except BadBody as error:
             text = f"a stored event of {events.channel!r} was not sent to a client that is unable to receive it"
             self.wamp.setting.warn("wamp event", f"{text}: {error}")
+            self.wamp.line.lost("unsuitable", events.channel)
             return
         events.collected.append(prepared)
         events.collected_bytes += len(message.body)

@@ -127,6 +127,12 @@ class HistoryTests(BackEndCase):
     def test_undecodable_event_is_left_out(self):
         self.assertEqual(self.read_by(self.back_end), [["later"]])
 
+    def test_undecodable_event_is_reported_as_lost(self):
+        losses = []
+        self.node.door.listener_context.on_lost = lambda *loss, **client: losses.append(loss)
+        self.read_by(self.back_end)
+        self.assertEqual(losses, [("unsuitable", "default", "kept.x", 1)])
+
     def test_other_libraries_get_the_event(self):
         self.assertEqual(self.read_by(self.user), [["\0x"], ["later"]])
 

@@ -215,6 +215,7 @@ class PagedHistoryTests(SynchronousTestCase):
     def setUp(self):
         kept = ChannelRule(pattern="kept", history=ChannelHistory())
         node = WampNode(Core(Config(channels=(kept,), history=HistoryLimits(page_messages_max=3))))
+        self.scheduler = node.core.hub.scheduler
         self.client = node.client()
         self.subscription = self.client.subscribe("kept")
         self.times = []
@@ -243,6 +244,16 @@ class PagedHistoryTests(SynchronousTestCase):
 
     def test_plain_result_has_all_pages(self):
         self.assertEqual(self.numbers(limit=100), [0, 1, 2, 3, 4])
+
+    def test_further_page_waits_for_its_turn(self):
+        jobs = []
+        self.patch(self.scheduler, "run_later", jobs.append)
+        self.client.send(CALL, 99, {}, "wamp.subscription.get_events", [self.subscription], {"limit": 100})
+        self.assertEqual(self.client.receive(), [])
+
+        self.scheduler.run(*jobs)
+        (result,) = self.client.receive()
+        self.assertEqual([event["args"][0] for event in result[3][0]], [0, 1, 2, 3, 4])
 
     def test_plain_result_ends_at_the_limit(self):
         self.assertEqual(self.numbers(limit=4, reverse=True), [4, 3, 2, 1])
