@@ -10,7 +10,7 @@ In a cluster, one node at a time runs a queue: the queue's *leader*. In a *leade
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection, Container
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -78,7 +78,7 @@ class Consumer:
         """Whether the consumer's connection closed without a goodbye frame, and its session has not resumed."""
         self.is_dismissed = False
         """Whether the consumer's node is stopping or has sent it away. Losing it then is no failure of its jobs."""
-        self.excused: Container[int] = ()
+        self.excused: Collection[int] = ()
         """While the consumer's node is lost, the jobs whose attempts are refunded if they have to be taken back."""
         self.is_in_process = False
         """Whether the consumer is the application's code inside a node's process, which its jobs can therefore end."""

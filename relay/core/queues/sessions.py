@@ -184,6 +184,12 @@ class QueueSessions:
             if not consumer.lost_connection and not consumer.queue.rule.count_stops:
                 consumer.excused = {number for number, entry in consumer.held.items() if entry is not None}
 
+    def excuse_settled(self, session: Session, name: str, numbers: Sequence[int]) -> None:
+        """Keep a consumer's leaving from counting against the jobs whose ack or nack an outage has held up."""
+        consumer = self.sessions.get(session, _NO_CONSUMERS).get(name)
+        if consumer is not None:
+            consumer.excused = {*consumer.excused, *numbers}
+
     def suspect_jobs(self, sessions: Sequence[Session]) -> None:
         """Count the loss of a process as a crash of the jobs that its in-process ``sessions`` hold.
 

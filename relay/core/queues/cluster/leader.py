@@ -95,18 +95,19 @@ class QueueLeader:
         elif request.what == internode.DEPARTING:
             holders.departure_announced(node)
         else:
-            self._handle_state_change(node, session, request.what, message.name)
+            self._handle_state_change(node, session, request, message.name)
 
-    def _handle_state_change(self, node: NodeId, session_id: str, change: int, queue: str) -> None:
+    def _handle_state_change(self, node: NodeId, session_id: str, request: QueueRequest, queue: str) -> None:
         proxy = self._proxies.get(session_id)
         if proxy is None or proxy.node != node:
             return  # the session consumes nothing here, or has migrated away from that node
 
-        if change == internode.LEFT:
+        if request.what == internode.LEFT:
+            self._queues.hosted.excuse_settled(proxy, queue, request.held)
             self._queues.hosted.remove_consumer(proxy, queue, "its consumer has left")
             self._release(proxy)
         else:
-            self._update_state(proxy, change)
+            self._update_state(proxy, request.what)
 
     def _check_leadership(self, realm: str, queue: str) -> None:
         if not self._nodes.leads(realm, queue):

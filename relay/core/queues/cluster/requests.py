@@ -61,6 +61,7 @@ class RemoteConsumer:
     Attributes:
         node: The leader that the consumer is registered with, or 0 if there is none. While it is 0, the consumer
             receives no deliveries.
+        last_leader: The latest value of ``node`` other than 0. That node may still have the consumer.
         was_registered: Whether the consumer has ever been registered with a leader.
         waiting: The consumer's requests, which are buffered until it has registered again.
         settling: How many of the consumer's requests of ``SETTLING_KINDS`` are unanswered.
@@ -80,6 +81,7 @@ class RemoteConsumer:
         "held",
         "is_dismissed",
         "joining",
+        "last_leader",
         "lease_s",
         "moved",
         "node",
@@ -89,6 +91,7 @@ class RemoteConsumer:
         "session",
         "settling",
         "stopped",
+        "unconfirmed",
         "waiting",
         "was_registered",
     )
@@ -108,6 +111,7 @@ class RemoteConsumer:
         """When the latest lease began or was renewed. Only the leader knows exactly which leases have expired."""
         self.ended = False
         self.node = 0
+        self.last_leader = 0
         self.joining = False
         self.registering_at_s = 0.0
         """When the latest registration began. Every delivery that the consumer accepts was sent after that."""
@@ -122,6 +126,8 @@ class RemoteConsumer:
         """Whether the session has migrated, so that this node must send nothing more about the consumer."""
         self.stopped = False
         self.settling = 0
+        self.unconfirmed: set[int] = set()
+        """The messages that the client has settled or returned, but that the leader may still take for held."""
         self.waiting: list[PendingRequest] = []
 
 

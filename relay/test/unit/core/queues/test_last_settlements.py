@@ -84,6 +84,54 @@ class WhileRegisteringTests(SettlementTestsMixin, LeavingCase):
         self.cluster.run(1)
 
 
+class OutageTests(LeavingCase):
+    """The leader keeps its consumers but refuses their requests, as it does while its Redis is down."""
+
+    def setUp(self):
+        super().setUp()
+        self.outage = self.patch(self.cluster.nodes[1].clients.nodes, "leads", lambda realm, queue: False)
+
+    def assert_only_the_second_job_is_dead(self):
+        self.cluster.run(2 * ACCEPT_TIMEOUT_S + 2)
+        self.outage.restore()
+        self.consume(self.eve)
+        self.cluster.run(0.5)
+        self.assertEqual(self.deliveries(self.eve), [(1, b"1", 2)])
+        self.assertEqual(self.waiting(1), 1)
+        self.assertNotIn(self.bob.connection.session, self.cluster.nodes[3].clients.sessions)
+
+    def test_refused_release_uses_no_attempt(self):
+        self.bob.send(kinds.NACK, "jobs", RELEASE, offset=1, seq=0)
+        self.leave()
+        self.assert_only_the_second_job_is_dead()
+
+    def test_unseen_job_uses_no_attempt(self):
+        self.bob.send(kinds.UNCONSUME, "jobs", {"keep": [2]})
+        self.leave()
+        self.assert_only_the_second_job_is_dead()
+
+    def test_ack_that_has_failed_uses_no_attempt(self):
+        self.bob.send(kinds.ACK, "jobs", offset=1, seq=0)
+        self.cluster.run(ACCEPT_TIMEOUT_S + 1.2)
+        self.leave()
+        self.cluster.run()
+        self.assertEqual(self.cluster.nodes[1].core.queues.hosted.sessions, {})
+        self.assert_only_the_second_job_is_dead()
+
+
+class RedeliveryTests(LeavingCase):
+    def test_job_that_has_come_back_after_a_release_uses_its_attempt(self):
+        self.cluster.mute.add(1)  # The release is never answered.
+        self.bob.send(kinds.NACK, "jobs", {"released": True, "delay_ms": 500}, offset=1, seq=0)
+        self.cluster.run(0.2)
+        self.cluster.mute.clear()
+        self.cluster.run(1)
+        self.assertEqual(self.deliveries(self.bob), [(1, b"1", 1)])
+        self.leave()
+        self.cluster.run(0.5)
+        self.assertEqual(self.waiting(1), 0)
+
+
 class UnnoticedChangeTests(SettlementTestsMixin, LeavingCase):
     def begin_change(self):
         self.cluster.lead(2)
