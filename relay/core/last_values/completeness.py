@@ -58,7 +58,9 @@ class Completeness:
         """Whether the process knows, without asking, that it may lack values."""
         reachability = self._hub.reachability
         is_cut_off = reachability is not None and reachability.is_cut_off()
-        return is_cut_off or any(condition() for condition in self._stale_conditions)
+        # After a pause, it can get a request before it has noticed what it has missed.
+        was_paused = self._hub.remote_nodes is not None and self._hub.remote_nodes.was_paused()
+        return is_cut_off or was_paused or any(condition() for condition in self._stale_conditions)
 
     def mark_stale_while(self, condition: Callable[[], bool]) -> None:
         """Add a function that returns True while the process may lack values."""

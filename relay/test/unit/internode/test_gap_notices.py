@@ -290,6 +290,14 @@ class UnsureTests(ClusterCase):
         self.cluster.cut_off = {2}
         self.assertTrue(self.reply_in_a_partition(kinds.LAST_VALUES, "*", LastValuesEnd).stale)
 
+    def test_last_values_are_stale_just_after_a_pause(self):
+        self.cluster.settle(2)
+        self.cluster.clock.advance(3)
+        for is_stale in (True, False):
+            seq = self.bob.send(kinds.LAST_VALUES, "*")
+            self.cluster.settle(1.5)
+            self.assertEqual(read(self.bob.reply_to(seq), LastValuesEnd).stale, is_stale)
+
     def test_last_values_are_not_stale_on_the_other_side(self):
         self.cluster.cut_off = {1}
         self.assertFalse(self.reply_in_a_partition(kinds.LAST_VALUES, "*", LastValuesEnd).stale)
