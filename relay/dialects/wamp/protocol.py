@@ -33,7 +33,7 @@ from relay.dialects.wamp.requests import CODES, PendingRequests
 from relay.dialects.wamp.session_procedures import EventHistoryResult, SessionProcedures
 from relay.dialects.wamp.session_state import WampSessionState
 from relay.dialects.wamp.uris import ESCAPED, SPELLINGS, wamp_id_of
-from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError, Unauthenticated
+from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError, Unauthenticated, Unavailable
 from relay.util.cycles import weak_proxy
 from relay.wire import kinds
 from relay.wire.contracts import LOGOUT
@@ -389,7 +389,8 @@ class WampProtocol(DialectProtocol, OversizeHandler):
             self.dealer.procedures.remove_pending(detail)
 
         uri, (args, kwargs) = errors.unpack(encoded.message, self.spelling is ESCAPED)
-        if request_type is EventHistoryResult:
+        # A client gives up its position in a history that is unavailable, but repeats its call after an outage.
+        if request_type is EventHistoryResult and uri != errors.uri_for(Unavailable.code):
             uri = errors.HISTORY_UNAVAILABLE
         try:
             parts = (args[1:-1], b"") if BARE in encoded.passthru_options else (args, kwargs)

@@ -9,7 +9,8 @@ from relay.config.history import HistoryLimits
 from relay.dialects.wamp import session_procedures
 from relay.dialects.wamp.broker import OFFSETS
 from relay.dialects.wamp.errors import HISTORY_UNAVAILABLE, uri_for
-from relay.errors import LimitExceeded
+from relay.errors import LimitExceeded, Unavailable
+from relay.interfaces.records import HistoryResult
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.support.samples.wamp_codes import CALL, ERROR, EVENT, GOODBYE, PUBLISH, RESULT, SUBSCRIBE, SUBSCRIBED
@@ -94,6 +95,13 @@ class RetainedEventTests(SynchronousTestCase):
             return reader.ask(CALL, {}, "wamp.subscription.get_events", [subscription_id], kwargs)
 
         return old_id, get_events
+
+    def test_outage_is_not_taken_for_another_epoch(self):
+        subscription_id = self.one.subscribe("kept.x")
+        failure = HistoryResult("", 1, 0, error=Unavailable("Redis is down"))
+        self.patch(self.node.core.memory, "read", lambda query, done: done(failure))
+        answer = self.one.ask(CALL, {}, "wamp.subscription.get_events", [subscription_id])
+        self.assertEqual((answer[0], answer[4]), (ERROR, "relay.error.unavailable"))
 
     def test_id_of_another_epoch_is_refused(self) -> None:
         """The old ID's offset would skip the first events of the history that started again."""
