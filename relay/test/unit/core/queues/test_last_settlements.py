@@ -118,6 +118,17 @@ class OutageTests(LeavingCase):
         self.assertEqual(self.cluster.nodes[1].core.queues.hosted.sessions, {})
         self.assert_only_the_second_job_is_dead()
 
+    def test_failed_ack_is_forgotten_after_the_outage(self):
+        self.bob.send(kinds.UNCONSUME, "jobs")  # Otherwise the job would return to him.
+        self.bob.send(kinds.ACK, "jobs", offset=1, seq=0)
+        self.cluster.run(ACCEPT_TIMEOUT_S + 1.2)
+        (consumer,) = self.cluster.nodes[3].clients.sessions[self.bob.connection.session].values()
+        self.assertEqual(consumer.unconfirmed, {1})
+
+        self.outage.restore()
+        self.cluster.run(2)
+        self.assertEqual(consumer.unconfirmed, set())
+
 
 class RedeliveryTests(LeavingCase):
     def test_job_that_has_come_back_after_a_release_uses_its_attempt(self):
