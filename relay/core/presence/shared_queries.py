@@ -53,7 +53,8 @@ class SharedQueries[Request]:
         next_requests = self._waiting[query] = []
         send_next = partial(self._send_next, query, next_requests)
         timer = self._hub.wheel.call_later(WAIT_S_MAX, send_next)
-        unasked = count_unreachable(self._hub)  # They may return before the others have answered.
+        # A node that is unreachable now is not asked, even if it returns before the others have answered.
+        unasked = count_unreachable(self._hub)
 
         def answered(answers: Answers, unanswered: int) -> None:
             timer.cancel()

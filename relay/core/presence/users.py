@@ -85,7 +85,8 @@ class UserPresenceTracker:
         lookup = object()
         lookups = self._lookups.setdefault((realm, user), {})
         lookups[lookup] = None
-        unasked = count_unreachable(self._hub)  # They may return before the others have answered.
+        # A node that is unreachable now is not asked, even if it returns before the others have answered.
+        unasked = count_unreachable(self._hub)
 
         def on_remote_presence(others: Callable[[], Sequence[UserPresence]], unanswered: int) -> None:
             def on_local_presence(local: UserPresence | errors.RelayError) -> None:

@@ -79,7 +79,7 @@ class Consumer:
         self.is_dismissed = False
         """Whether the consumer's node is stopping or has sent it away. Losing it then is no failure of its jobs."""
         self.excused: Collection[int] = ()
-        """While the consumer's node is lost, the jobs whose attempts are refunded if they have to be taken back."""
+        """The jobs whose attempts are refunded if they are taken back, because of a lost node or a lost ack or nack."""
         self.is_in_process = False
         """Whether the consumer is the application's code inside a node's process, which its jobs can therefore end."""
         self.is_remote = False

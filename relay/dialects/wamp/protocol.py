@@ -389,7 +389,7 @@ class WampProtocol(DialectProtocol, OversizeHandler):
             self.dealer.procedures.remove_pending(detail)
 
         uri, (args, kwargs) = errors.unpack(encoded.message, self.spelling is ESCAPED)
-        # A client gives up its position in a history that is unavailable, but repeats its call after an outage.
+        # An outage keeps its own URI, because a client gives up its position when it gets HISTORY_UNAVAILABLE.
         if request_type is EventHistoryResult and uri != errors.uri_for(Unavailable.code):
             uri = errors.HISTORY_UNAVAILABLE
         try:
